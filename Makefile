@@ -49,7 +49,7 @@ GB ?= 20
 DIR ?= /var/tmp
 ONLY ?=
 PURE := tests/test_tidy.py tests/test_doors.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
-  tests/hints/test_commands.py \
+  tests/hints/test_commands.py tests/recovery/ranges/test_ranges.py \
   tests/test_hooks.py tests/test_selection.py tests/guards/test_table.py tests/lifecycle/operations/test_declared.py tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
 T ?=

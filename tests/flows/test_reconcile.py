@@ -33,6 +33,6 @@ def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: Installe
     stores.objects.delete([stores.key(oldest.location)])
 
     ended = run(reconcile)
-    assert (ended.is_failed(), ended.message) == (True, "1 repair, 60 rows lost")  # of the trash record
+    assert (ended.is_failed(), ended.message) == (True, "0 repairs, 60 rows lost")
     assert artifact("reconcile")[0]["rows lost"] == 60
     assert failed_tasks(ended, 1) == ["reconcile stores"]

@@ -36,6 +36,7 @@ class ClientOperations:
                     for key, value in values.items():
                         self.model.write(key, value)
                 if mode == "archival":  # its trash is dated by the real clock, so the next sweep takes it
+                    self.model.may_move(keys)
                     self.model.lake_changes += 1
                     self.model.may_hold_back = True
             require(access.flush(120), "a flush fails", access.rejected())

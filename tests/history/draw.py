@@ -103,6 +103,8 @@ class _Draw:
             self.sweep: 4,
             self.maintain: 7,
             self.delete: 7,
+            self.delete_in_application: 6,
+            self.update: 5,
             self.untier: 6,
             self.hold: 6,
             self.erase: 5,
@@ -114,6 +116,7 @@ class _Draw:
             self.damage: 4,
             self.restore_after_a_mistake: 3,
             self.use_staging: 0 if self.world == "regions" else 7,
+            self.lose_ledger: 0 if self.world == "regions" else 2,
             self.change_cluster: 0 if self.world == "regions" else 2,
         }
         [chosen] = self.dice.choices(list(weights), list(weights.values()))
@@ -175,6 +178,23 @@ class _Draw:
         deleted = op.Delete(dataset, self.dice.choice((day, day, None)), persons)
         return [deleted, *self._some_of(lambda: [*self._some_of(self.write, self.due_moves), op.Undelete()])]
 
+    def delete_in_application(self):
+        """Bring some rows into the application's table in one of the ways that there are, and delete them there."""
+        unit = self._unit()
+        [write] = self._write(unit)
+        ways = (
+            lambda: [write],
+            lambda: [write, *self._move(unit[0], "merge"), op.Undo(*unit)],
+            lambda: [op.Reopen(**vars(write)), *self._move(unit[0], "hot-to-warm")],
+            lambda: [op.Untier(*unit), op.Resume(unit[0])],
+        )
+        return [*self.dice.choice(ways)(), op.AppDelete(**vars(write)), *self._some_of(self.restore)]
+
+    def update(self):
+        _, day = self.dice.choice([unit for unit in self.ahead if unit[0] == TABLE] or [(TABLE, None)])
+        persons = tuple(sorted(self.dice.sample(PERSONS, 3)))
+        return [self.dice.choice((op.Update(day, persons), op.Update(None, persons), op.Convert()))]
+
     def untier(self):
         dataset, day = self._unit()
         self.ahead[dataset, day] = [one for one in DUE_AFTER_DAYS if one != "merge"]
@@ -208,6 +228,11 @@ class _Draw:
             self.ahead = deepcopy(self.points[point - 1])
         return [*before, op.Restore(point, stores), *self._until_reconciled()]
 
+    def lose_ledger(self):
+        before = self._some_of(self.due_moves, self.delete)
+        self.first_point = len(self.points) + 1
+        return [*before, op.LoseLedger(), op.Reconcile(accept_loss=True), *self.back_up()]
+
     def mirror(self):
         return [op.Mirror()]
 
@@ -230,7 +255,7 @@ class _Draw:
         """Change a cold unit, sweep after the undo window, and take PostgreSQL back to before the change."""
         unit, moves = self._cold_unit(TABLE)
         before = [*moves, *self.back_up()]
-        mistake = self.dice.choice((op.Delete(*unit, (0, 2, 4)), op.Untier(*unit)))
+        mistake = self.dice.choice((op.Delete(*unit, (0, 2, 4)), op.Update(unit[1], (0, 2, 4)), op.Untier(*unit)))
         restore = op.Restore(len(self.points), (op.HOT_PG, op.WARM_PG))
         return [*before, mistake, op.Mirror(), *self.wait(2), op.Sweep(), op.PruneMirror(), restore, op.Reconcile()]
 

@@ -30,6 +30,24 @@ class Write(Operation):
 
 
 @dataclass(frozen=True)
+class Reopen(Operation):
+    """Write rows with a value that waits in a dataset with `move_when`. The next run removes their moved versions."""
+
+    dataset: str
+    day: int
+    persons: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class AppDelete(Operation):
+    """The application deletes the rows that it finds in its own table or collection."""
+
+    dataset: str
+    day: int
+    persons: tuple[int, ...]
+
+
+@dataclass(frozen=True)
 class ClientWrite(Operation):
     """Write the same keys through one client, once in each of these modes, and flush only at the end."""
 
@@ -113,6 +131,19 @@ class Undelete(Operation):
 
 
 @dataclass(frozen=True)
+class Update(Operation):
+    """Give a new value to some persons' rows of the table, on one day or, if `day` is None, on all days."""
+
+    day: int | None
+    persons: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Convert(Operation):
+    """Give a new value to all moved rows of the table."""
+
+
+@dataclass(frozen=True)
 class Untier(Operation):
     """Bring one day or, if `day` is None, all days back to the hot tier, where they stay until `Resume`."""
 
@@ -169,6 +200,11 @@ class Restore(Operation):
 
     point: int
     stores: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class LoseLedger(Operation):
+    """Lose PostgreSQL with all its backups, and follow docs/runbooks/only-the-bucket.md up to its `reconcile`."""
 
 
 @dataclass(frozen=True)
@@ -252,7 +288,7 @@ class Kill(Operation):
     change: int
 
 
-INCIDENTS = (Restore, Failover, Switchover, Damage)
+INCIDENTS = (Restore, LoseLedger, Failover, Switchover, Damage)
 """After one of these, a drill may choose a recovery point at which the stores really did disagree."""
 
 

@@ -23,7 +23,7 @@ from tests.support.wait import wait_until
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.postgres.service import WalArchiveService
 from tiering.context import open_current_stores
-from tiering.embedded import Stack
+from tiering.embedded import RegionStack, Stack
 from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.stack import REGIONS
 from tiering.model.backup import lsn_number
@@ -114,9 +114,23 @@ class RegionalEnvironment(HistoryEnvironment):
 
     def fail_over(self):
         self._await_replicas()
+        self._kill_primary()
+        return self._promote("failover", "--to", self.replica)
+
+    @contextmanager
+    def cut_off(self):
+        """Replicate nothing that the primary does during the block, and then lose it and fail over."""
+        self._await_replicas()
+        link = RegionStack(self.stacks[self.primary], self.replica).link
+        link.change(is_cut=True)
+        yield
+        self._kill_primary()
+        self._promote("failover", "--to", self.replica)
+        link.change(is_cut=False)  # not earlier, because it delivers what it has held back
+
+    def _kill_primary(self):
         for service in SERVICES:
             self.stacks[self.primary].kill(service)
-        return self._promote("failover", "--to", self.replica)
 
     def switch_over(self):
         self._await_replicas()

@@ -1,19 +1,26 @@
-"""Find every physical copy of every row, with the drivers alone: in any table, collection or lake object."""
+"""Find every physical copy of every row, with the drivers alone: in any table, collection or lake object.
+
+This serves the rules about copies: those for erased, held and waiting rows. The model never sees the result.
+"""
 
 from __future__ import annotations
 
 import html
 import io
+from typing import NamedTuple
 
 import pyarrow.parquet as parquet
 
-from tests.history.model import MIRROR, Copy
+from tests.history.model import Key
 from tests.history.operations import DOCUMENTS, LAKE
 from tests.history.world import read_notes
 from tests.support.setups.in_place import saved_files
 
+MIRROR = "mirror"
+"""The store of the copies in the other region's lake."""
+
 EVERY_TABLE = """
-SELECT nspname, relname, query_to_xml(format('SELECT t::text FROM %s t', c.oid::regclass), false, false, '')::text
+SELECT nspname, query_to_xml(format('SELECT t::text FROM %s t', c.oid::regclass), false, false, '')::text
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind = 'r' AND nspname NOT IN ('pg_catalog', 'information_schema') AND pg_relation_size(c.oid) > 0"""
 TIER_OF_SCHEMA = {"app": "hot", "hot": "hot", "warm": "warm"}
@@ -21,6 +28,15 @@ TIER_OF_COLLECTION = {DOCUMENTS: "hot", f"warm_{DOCUMENTS}": "warm"}
 
 _texts = {}
 """The rows of each lake object that has been read, by ETag."""
+
+
+class Copy(NamedTuple):
+    """A physical copy of a row. `tier` is hot, warm, cold (any lake object) or trash (also stage tables)."""
+
+    key: Key
+    value: int
+    store: str
+    tier: str
 
 
 def find_copies(world):
@@ -43,22 +59,18 @@ def find_traces(world, names):
 def _databases(world):
     """Yield the store, the tier and the text of each table and collection."""
     for side in ("hot",) if world.is_one_database else ("hot", "warm"):
-        for schema, name, text in world.site.sql(EVERY_TABLE, database=side):
-            yield f"{side}_pg", TIER_OF_SCHEMA.get(schema, _kind_of_trash(name)), html.unescape(text)
+        for schema, text in world.site.sql(EVERY_TABLE, database=side):
+            yield f"{side}_pg", TIER_OF_SCHEMA.get(schema, "trash"), html.unescape(text)
         for table in saved_files(world.site) if world.is_in_place else ():
             [(body,)] = world.site.sql(f"""SELECT string_agg("tiering parquet bytes", '' ORDER BY part) FROM {table}""")
             yield f"{side}_pg", "trash", _read_parquet(body)
         database = world.mongo(side)
         for name in database.list_collection_names():
-            yield f"{side}_mongo", TIER_OF_COLLECTION.get(name, _kind_of_trash(name)), str(list(database[name].find()))
+            yield f"{side}_mongo", TIER_OF_COLLECTION.get(name, "trash"), str(list(database[name].find()))
 
 
 def _read_parquet(body):
     return str(parquet.ParquetFile(io.BytesIO(body)).read(use_threads=False).to_pylist())
-
-
-def _kind_of_trash(name):
-    return "deleted" if name.endswith("_deleted") else "trash"
 
 
 def _objects(world, site, current_only):

@@ -96,6 +96,13 @@ class SharedServerEnvironment(HistoryEnvironment):
         if LAKE in stores:
             self._replace_lake(self.points[point])
 
+    def lose_postgres(self):
+        """Replace the databases with empty ones, in which the owner creates the table again."""
+        for database in self.databases.values():
+            self._copy_database("template1", database)
+        self.site.sql(self.create_table)
+        self.points.clear()
+
     def fail_over(self):
         self._replace_lake(self._read_bucket(self.lake(self.other)))
 

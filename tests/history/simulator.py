@@ -17,17 +17,19 @@ from tests.history import operations as op
 from tests.history.client import BEFORE_A_REPLAY, ClientOperations
 from tests.history.flow_calls import MOVE_FLOWS
 from tests.history.kill import run_killed, run_overtaken
-from tests.history.model import MIRROR, Key, Model, Violation, require
-from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
+from tests.history.model import Key, Model, Violation, require
+from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, TABLE, WARM_MONGO, WARM_PG
 from tests.history.regional_world import RegionalEnvironment
-from tests.history.scan import find_copies, find_traces
+from tests.history.scan import MIRROR, find_copies, find_traces
 from tests.history.shared_world import SharedServerEnvironment
 from tests.history.staging import run_on_staging
-from tests.history.world import LEAD_DAYS, UPDATED_DAY, clock_on, day_of, read_notes, time_of
+from tests.history.world import LEAD_DAYS, UPDATED_DAY, assignment_of, clock_on, day_of, read_notes, time_of
 from tests.support.setups.in_place import count_exports
 
 NEWEST_DAY = 2 * LEAD_DAYS
 """Ages count from a dataset's newest row, or from now if that is earlier. With a row on this day, it always is."""
+
+BY_APPLICATION = (op.Write, op.Reopen, op.AppDelete, op.ClientWrite, op.Replay)
 
 
 @dataclass(frozen=True)
@@ -83,9 +85,17 @@ class Simulator(ClientOperations):
         self._kill_at = None
         self._was_killed = False
         self._had_incident = False
+        self._exit_code = 0
         for dataset in DATASETS:
-            key = Key(dataset, NEWEST_DAY, "nobody")
-            world.write(dataset, {key: self.model.write(key)})
+            self._write_newest_row(dataset)
+        self.model.finish_operation(self._read_own(), by_application=True)
+
+    def _write_newest_row(self, dataset):
+        key = Key(dataset, NEWEST_DAY, "nobody")
+        self.world.write(dataset, {key: self.model.write(key)})
+
+    def _read_own(self):
+        return {key for dataset in DATASETS for key, _ in self.world.read_own(dataset)}
 
     def step(self, operation):
         if self.model.journaled and not isinstance(operation, (op.Replay, *BEFORE_A_REPLAY)):
@@ -97,6 +107,7 @@ class Simulator(ClientOperations):
             self.counts["skipped" if getattr(self, kind)(**vars(operation)) is False else kind] += 1
             for dataset in _changed_by(operation):
                 self._check_rows(dataset)
+            self.model.finish_operation(self._read_own(), isinstance(operation, BY_APPLICATION))
         except Violation:
             raise
         except Exception as exc:
@@ -104,11 +115,23 @@ class Simulator(ClientOperations):
 
     # -- the lifecycle ------------------------------------------------------------------------------------------
 
-    def write(self, dataset, day, persons):
+    def write(self, dataset, day, persons, waits=None):
         names = [name for name in map(self.model.name_of, persons) if name not in self.model.erasing]
-        if names:
-            self.world.write(dataset, {key: self.model.write(key) for key in (Key(dataset, day, n) for n in names)})
-        return bool(names)
+        keys = [Key(dataset, day, name) for name in names]
+        if keys:
+            self.world.write(dataset, {key: self.model.write(key, self.model.next_value(waits)) for key in keys})
+        return bool(keys)
+
+    def reopen(self, dataset, day, persons):
+        return dataset in self.model.conditional_datasets and self.write(dataset, day, persons, waits=True)
+
+    def appdelete(self, dataset, day, persons):
+        keys = self.model.own.intersection(self._select(dataset, day, persons)[0])
+        if not keys or not self.model.is_healthy:
+            return False
+        self.world.delete_own(dataset, keys)
+        self.model.delete_own(keys)
+        return True
 
     def wait(self, days):
         self.model.today += days
@@ -117,6 +140,7 @@ class Simulator(ClientOperations):
         transition = self.world.transition_for(dataset, transition)
         if transition == "expire":
             self.model.may_expire(dataset)
+        self.model.may_move(self.model.old_rows(dataset))
         if by_flow:
             answer = self._flow(MOVE_FLOWS[transition], dataset=dataset, at=clock_on(self.model.today))
         else:
@@ -124,8 +148,9 @@ class Simulator(ClientOperations):
         for receipt in answer.get("receipts", ()):
             self.counts[f"units: {transition}"] += 1
             if transition == "expire" and receipt["state"] == "COMMITTED":
-                hot = {copy.key for copy in find_copies(self.world) if copy.tier == "hot"}
-                self.model.expired(dataset, day_of(receipt["unit"]["begin"]), hot)
+                self.model.expired(dataset, day_of(receipt["unit"]["begin"]), self._read_own())
+        if transition == "hot-to-warm" and self._is_undisturbed():
+            self.model.only_in_hot_store(self.model.reopened_rows(dataset))
         if self.world.is_in_place and dataset == op.TABLE:
             count = max(self.counts["units: exported in place"], count_exports(self.world.site))
             self.counts["units: exported in place"] = count  # a restore may have lowered it
@@ -135,16 +160,21 @@ class Simulator(ClientOperations):
     def runall(self, dataset):
         held = self._held_values()
         self.model.may_expire(dataset)
+        self.model.may_move(self.model.old_rows(dataset))
+        self.model.sweeps += 1
         answer = self._command("run", "--dataset", dataset, "--yes", *self._at())
         for receipt in answer.get("receipts", ()):
             self.counts["units: run without a kind"] += 1
             if receipt["transition"] == "expire" and receipt["state"] == "COMMITTED":
-                hot = {copy.key for copy in find_copies(self.world) if copy.tier == "hot"}
-                self.model.expired(dataset, day_of(receipt["unit"]["begin"]), hot)
+                self.model.expired(dataset, day_of(receipt["unit"]["begin"]), self._read_own())
         destroyed = held - self._held_values()
         require(not destroyed, "the run destroyed held rows", destroyed)
         if dataset in self.model.conditional_datasets:
             self._check_waiting_rows()
+
+    def _is_undisturbed(self):
+        """Return whether no incident, and no command that was killed, can keep a command from doing all its work."""
+        return self.model.is_healthy and not self._was_killed
 
     def _check_waiting_rows(self):
         waiting = [copy for copy in find_copies(self.world) if self.model.waits(copy.key, copy.value)]
@@ -161,6 +191,7 @@ class Simulator(ClientOperations):
 
     def sweep(self, by_flow):
         held = self._held_values()
+        self.model.sweeps += 1
         if by_flow:
             self._flow(sweep, at=clock_on(self.model.today))
         else:
@@ -176,10 +207,33 @@ class Simulator(ClientOperations):
             self.model.may_undo(dataset, day)
             self.counts["units: undo"] += sum(not unit["refusal"] for unit in answer.get("units", ()))
 
-    def delete(self, dataset, day, persons):
+    def _select(self, dataset, day, persons):
+        """Return the keys of some persons' rows, and the condition that matches them."""
         names = [self.model.name_of(person) for person in persons]
         keys = [k for k in self.model.allowed if k.dataset == dataset and k.person in names and day in (None, k.day)]
-        where = f"person IN ({str(names)[1:-1]})" + ("" if day is None else f" AND ts = '{time_of(day)}'")
+        return keys, f"person IN ({str(names)[1:-1]})" + ("" if day is None else f" AND ts = '{time_of(day)}'")
+
+    def update(self, day, persons):
+        keys, where = self._select(TABLE, day, persons)
+        if not self.model.is_healthy or self.model.erasing or any(self.model.is_held(TABLE, key.day) for key in keys):
+            return False
+        value = self.model.next_value(waits=False)
+        answer = self._command("update", TABLE, "--set", assignment_of(value), "--where", where, *self._at())
+        self.model.update(keys, value)
+        self.counts.update(f"units: update in {unit['tier']}" for unit in answer["units"])
+        return True
+
+    def convert(self):
+        """After a kill, a row that the application does not find may still belong to the hot tier."""
+        if not self.model.is_healthy or self.model.erasing or any(dataset == TABLE for dataset, _ in self.model.holds):
+            return False
+        value = self.model.next_value(waits=False)
+        self._command("convert", TABLE, "--set", assignment_of(value), *self._at())
+        self.model.convert(TABLE, value, is_sure=not self._was_killed)
+        return True
+
+    def delete(self, dataset, day, persons):
+        keys, where = self._select(dataset, day, persons)
         errors = ["HeldError"] * any(self.model.is_held(dataset, key.day) for key in keys)
         answer = self._command("delete", dataset, "--where", where, *self._at(), codes=(0, len(errors)), errors=errors)
         if "units" in answer:
@@ -212,6 +266,7 @@ class Simulator(ClientOperations):
         if answer and self.model.is_healthy:
             days = {key.day for key in self.model.allowed} if day is None else {day}
             self.model.observe(dataset, days, [row for row in self.world.read_own(dataset) if row[0].day in days])
+            self.model.only_in_hot_store(key for day in days for key in self.model.rows_of(dataset, day))
 
     def resume(self, dataset):
         """It is refused while a killed untier has left a unit half copied."""
@@ -278,7 +333,7 @@ class Simulator(ClientOperations):
 
     def backup(self, point, by_flow):
         self.world.back_up(point, by_flow)
-        self.model.points[point] = self.model.present(find_copies(self.world))
+        self.model.points[point] = self.model.present()
 
     def drill(self, seed, by_flow):
         if not isinstance(self.world, RegionalEnvironment) or not self.world.points or self._had_incident:
@@ -297,8 +352,21 @@ class Simulator(ClientOperations):
         for pair in ({HOT_PG, WARM_PG}, {HOT_MONGO, WARM_MONGO}) if self.world.is_one_database else ():
             stores |= pair if stores & pair else set()
         answer = self.world.restore(point, stores)
-        self.model.restore(stores, self.model.points[point], find_copies(self.world))
+        self.model.restore(stores, self.model.points[point])
         self._after_command("restore", answer)
+        return True
+
+    def loseledger(self):
+        """A killed move hides rows from the application that have not moved yet, so it is finished first."""
+        if not isinstance(self.world, SharedServerEnvironment) or not self.model.is_healthy or self.model.erasing:
+            return False
+        if self._was_killed:
+            self.step(op.Move(TABLE, "hot-to-warm"))
+        self.world.lose_postgres()
+        self.model.lose_ledger()
+        self._command("take-over", "--confirm", self._command("take-over", must_work=True)["phrase"], must_work=True)
+        self._command("install", *self._at(), must_work=True)
+        self._write_newest_row(TABLE)
         return True
 
     def mirror(self):
@@ -307,7 +375,7 @@ class Simulator(ClientOperations):
         answer = self._command("mirror", "--once", codes=(0, 1) if may_meet_damage else (0,))
         problems = [mirror["problem"] for mirror in answer.get("mirrors", ()) if mirror["failed"]]
         if may_meet_damage and problems:
-            require(all(": sha256 is " in problem for problem in problems), "mirror fails", problems)
+            require(all(" sha256 is " in problem for problem in problems), "mirror fails", problems)
         else:
             self.model.mirror()
 
@@ -320,7 +388,7 @@ class Simulator(ClientOperations):
 
     def failover(self):
         answer = self.world.fail_over()
-        self.model.fail_over(find_copies(self.world))
+        self.model.fail_over()
         self._after_command("failover", answer)
 
     def switchover(self):
@@ -329,9 +397,10 @@ class Simulator(ClientOperations):
     def reconcile(self, accept_loss):
         words = "reconcile", *self._at(), *["--accept-loss"] * accept_loss
         if answer := self._command(*words, codes=(0, 3), must_work=True):
+            is_consistent = accept_loss or (self._exit_code == 3) == bool(answer["losses"])
+            require(is_consistent, "the exit code of reconcile contradicts its report", answer)
             self._reconciled(answer, accept_loss)
         else:
-            self.model.to_report.clear()  # the report died with the process
             self.model.is_reconciled = False
 
     def _after_command(self, kind, answer):
@@ -340,6 +409,7 @@ class Simulator(ClientOperations):
             self.counts[f"real {kind}"] += 1
             require(kind == "restore" or answer["reconciled"], f"the {kind} did not reconcile", answer)
             if answer.get("reconciled"):
+                self.model.may_revive_expired()
                 self._reconciled(answer["reconciled"], accept_loss=False)
 
     def _reconciled(self, answer, accept_loss):
@@ -350,7 +420,7 @@ class Simulator(ClientOperations):
         for repair in answer["repairs"]:
             self._report(f"       repaired: {repair}")
         self.counts.update({"repairs": len(answer["repairs"]), "rows reported lost": losses.total()})
-        self.model.reconcile(losses, unreadable=() if accept_loss else losses)
+        self.model.reconcile(set(losses), accept_loss)
         self._check_holds()
         self._check_erased(self.model.gone)
         self.fsck()
@@ -402,10 +472,9 @@ class Simulator(ClientOperations):
         return True
 
     def damage(self, dataset, day, percent):
-        """For the model, the lake has been restored without that object."""
         if not self.world.damage(dataset, day, percent):
             return False
-        self.model.restore({LAKE}, self.model.present(), find_copies(self.world))
+        self.model.damage()
         return True
 
     def scrub(self):
@@ -483,7 +552,7 @@ class Simulator(ClientOperations):
         change = self._kill_at
         self._kill_at = None
         ran = run_killed(self.world, words, change) if change else self.world.tiering(*words)
-        if change and ran and " refused: the lake " in ran.err:
+        if change and ran and '"NotOwner"' in ran.out and ": the lake " in ran.err:
             # Behind a relay, a lake that went back to before a take-over cannot be told from the old owner's.
             ran = self.world.tiering(*words)
         if ran is None:
@@ -500,6 +569,7 @@ class Simulator(ClientOperations):
         return self._result_of(command, self.world.flow(flow, **parameters))
 
     def _result_of(self, command, ran, codes=(0,), errors=(), must_work=False):
+        self._exit_code = ran.code
         if ran.code:
             self._report(f"       exit code {ran.code}: {ran.err.strip()}")
         is_excused = ran.code in (1, 3) and not (self.model.is_healthy or must_work)
@@ -512,6 +582,8 @@ def _changed_by(operation):
     """List the datasets that an operation can change. Queries are a third of a history's cost."""
     if isinstance(operation, op.Wait | op.Backup | op.Mirror | op.PruneMirror | op.Fsck | op.Stage | op.Staged):
         return ()
+    if isinstance(operation, op.Update | op.Convert):
+        return (TABLE,)
     return (operation.dataset,) if hasattr(operation, "dataset") else DATASETS
 
 

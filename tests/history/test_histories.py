@@ -108,7 +108,7 @@ def test_exports_in_place_with_kills_an_erasure_a_restore_and_a_failover(world, 
     steps += [op.Restore(3, (op.HOT_PG,)), op.Reconcile(), move, op.Fsck()]
     counts = check(op.History(world, tuple(steps)))
     assert counts["units: exported in place"] >= 2
-    assert not counts["rows reported lost"]
+    assert counts["rows reported lost"] == 2  # those of day -5, which were written after the restored time
 
 
 OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())

@@ -1,14 +1,15 @@
 """The model rejects wrong answers, a history can be pasted, and shrinking finds the operations that matter."""
 
-from collections import Counter
+from contextlib import suppress
 from copy import deepcopy
+from itertools import combinations
 
 import pytest
 
 from tests.history import operations as op
 from tests.history.draw import draw_history
-from tests.history.model import Copy, Key, Model, Violation
-from tests.history.operations import DOCUMENTS, HOT_MONGO, LAKE, TABLE, WARM_PG
+from tests.history.model import Key, Model, Violation
+from tests.history.operations import DOCUMENTS, HOT_MONGO, HOT_PG, LAKE, STORES, TABLE, WARM_PG
 from tests.history.shrink import shrink
 
 DAY = -5
@@ -42,30 +43,117 @@ def test_a_row_may_expire_only_without_a_hold_and_then_stays_away():
         observe(model, ROW, value)
 
 
-def test_after_a_ledger_restore_the_model_requires_later_documents_but_not_later_rows():
-    model = Model()
-    point = model.present()
-    model.restore({WARM_PG}, point, [Copy(key, model.write(key), LAKE, "cold") for key in (ROW, DOCUMENT)])
-    observe(model, ROW)
-    with pytest.raises(Violation, match="missing"):
-        observe(model, DOCUMENT)
+def write(model, key):
+    value = model.write(key)
+    model.finish_operation({key}, by_application=True)
+    return value
 
 
-def test_a_loss_must_be_reported_unless_it_is_within_the_rpo():
+def write_and_move(model, key):
+    value = write(model, key)
+    model.may_move([key])
+    model.finish_operation(set())
+    return value
+
+
+def delete_tiered(model, key):
+    model.delete([key], number=1)
+    model.finish_operation(set())
+
+
+def accepted(model, key, stores, point, named=()):
+    """Return the values of a row that a query may give after a restore and a reconcile. None stands for no row."""
+    model = deepcopy(model)
+    model.restore(set(stores), point)
+    model.reconcile(set(named), accept_loss=True)
+    values = set()
+    for value in (None, *model.written[key]):
+        with suppress(Violation):
+            observe(deepcopy(model), key, *[value] * bool(value))
+            values.add(value)
+    return values
+
+
+EVERY_RESTORE = [stores for size in range(1, len(STORES) + 1) for stores in combinations(STORES, size)]
+
+
+@pytest.mark.parametrize("key", [ROW, DOCUMENT])
+def test_a_row_that_was_deleted_before_the_backup_must_not_come_back_unless_its_range_is_named(key):
+    model = Model()
+    value = write_and_move(model, key)
+    delete_tiered(model, key)
+    point = model.present()
+    for stores in EVERY_RESTORE:
+        assert accepted(model, key, stores, point) == {None}
+        assert accepted(model, key, stores, point, [(key.dataset, DAY + 1)]) == {None}
+        assert accepted(model, key, stores, point, [(key.dataset, DAY)]) == {None, value}
+
+
+def test_a_delete_by_the_application_is_rolled_back_only_with_the_hot_store():
+    model = Model()
+    value = write_and_move(model, DOCUMENT)
+    point = model.present()
+    write(model, DOCUMENT)
+    model.only_in_hot_store([DOCUMENT])
+    model.delete_own([DOCUMENT])
+    model.finish_operation(set(), by_application=True)
+    for stores in EVERY_RESTORE:
+        assert accepted(model, DOCUMENT, stores, point) == {value if HOT_MONGO in stores else None}
+
+
+def test_a_delete_of_a_tiered_row_is_rolled_back_only_with_the_ledger():
+    model = Model()
+    value = write_and_move(model, ROW)
+    point = model.present()
+    delete_tiered(model, ROW)
+    assert accepted(model, ROW, {HOT_PG, LAKE}, point) == {None}
+    assert accepted(model, ROW, {HOT_PG, WARM_PG}, point) == {value}
+    assert accepted(model, ROW, {WARM_PG}, point) == {None, value}
+
+
+def test_a_later_write_outlives_a_restore_of_the_hot_store_only_if_it_has_moved():
+    model = Model()
+    first = write_and_move(model, ROW)
+    point = model.present()
+    second = write_and_move(model, ROW)
+    third = write(model, ROW)
+    assert accepted(model, ROW, {HOT_PG}, point) == {first, second}
+    assert accepted(model, ROW, {HOT_PG, WARM_PG}, point) == {first}
+    assert accepted(model, ROW, {WARM_PG, LAKE}, point) == {third}
+
+
+def test_a_named_range_excuses_a_loss_only_if_a_copy_may_have_been_destroyed():
     model = Model()
     point = model.present()
-    model.write(DOCUMENT)
-    model.restore({HOT_MONGO}, point, [])
-    model.reconcile(Counter(), ())
-    observe(model, DOCUMENT)
-    model.write(DOCUMENT)
-    model.restore({LAKE}, point, [])
+    value = write_and_move(model, DOCUMENT)
+    assert accepted(model, DOCUMENT, {LAKE}, point, [(DOCUMENTS, DAY)]) == {value}
+    model.sweeps += 1
+    assert accepted(model, DOCUMENT, {LAKE}, point) == {value}
+    assert accepted(model, DOCUMENT, {LAKE}, point, [(DOCUMENTS, None)]) == {value}
+    assert accepted(model, DOCUMENT, {LAKE}, point, [(DOCUMENTS, DAY)]) == {None, value}
+    assert accepted(model, DOCUMENT, {LAKE, WARM_PG}, point, [(DOCUMENTS, None)]) == {None, value}
+
+
+def test_an_erased_row_must_not_come_back_even_in_a_named_range():
+    model = Model()
+    write_and_move(model, ROW)
+    point = model.present()
+    model.finish_erasure(ROW.person)
+    model.finish_operation(set())
+    for stores in EVERY_RESTORE:
+        assert accepted(model, ROW, stores, point, [(TABLE, DAY)]) == {None}
+
+
+def test_after_the_loss_of_the_ledger_a_moved_row_must_be_there_or_be_named():
+    model = Model()
+    write_and_move(model, ROW)
+    model.lose_ledger()
     silent = deepcopy(model)
-    model.reconcile(Counter({(DOCUMENTS, DAY): 1}), ())
-    observe(model, DOCUMENT)
-    silent.reconcile(Counter(), ())
-    with pytest.raises(Violation, match="without a report"):
-        observe(silent, DOCUMENT)
+    model.reconcile({(TABLE, DAY)})
+    observe(model, ROW)
+    silent.reconcile(set())
+    with pytest.raises(Violation, match="missing"):
+        observe(silent, ROW)
 
 
 def test_a_printed_history_is_python_source():
@@ -74,7 +162,7 @@ def test_a_printed_history_is_python_source():
 
 
 def test_every_operation_is_drawn():
-    drawn = {type(operation) for seed in (10, 11) for operation in draw_history(seed, 500).operations}
+    drawn = {type(operation) for seed in range(10, 14) for operation in draw_history(seed, 500).operations}
     assert drawn == set(op.Operation.__subclasses__())
 
 

@@ -122,6 +122,11 @@ def read_notes(text):
     return [(Key(dataset, int(day), person), int(value)) for dataset, day, person, value in NOTE.findall(text)]
 
 
+def assignment_of(value):
+    """Return the SQL assignment that gives a row of the table this value."""
+    return f"note = regexp_replace(note, '[0-9]+>$', '{value}>')"
+
+
 class InterruptibleInstallation(Installation):
     """An installation whose commands pass Ctrl-C on, so that it is not taken for a failure of the product."""
 
@@ -307,6 +312,15 @@ class HistoryEnvironment(ABC):
         else:
             writes = [ReplaceOne({"_id": _id_of(row)}, row, upsert=True) for row in _rows_of(values)]
             self.mongo("hot")[dataset].bulk_write(writes)
+
+    def delete_own(self, dataset, keys):
+        """Delete rows as an application does. In a table, that needs the setting of docs/runbooks/late-rows.md."""
+        for row in _rows_of(dict.fromkeys(keys)):
+            if dataset == TABLE:
+                delete = f"DELETE FROM {self.table} WHERE (person, ts) = (%(person)s, %(ts)s)"
+                self.site.sql(f"SET LOCAL tiering.late = 'replace'; {delete}", row)
+            else:
+                self.mongo("hot")[dataset].delete_one({"_id": _id_of(row)})
 
     def client_rows(self, dataset, values):
         """Return the rows or documents, given as key → value, for the client."""

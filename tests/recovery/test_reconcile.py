@@ -143,6 +143,7 @@ def test_a_swept_object_is_replaced_by_its_successor_with_the_columns_that_it_ha
     site.add_bars(NOW, 10)
     site.add_bars(days_ago(900), 10)
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
+    site.sweep_at_once()  # otherwise the restored database has an exact copy
     with undone.in_postgres(site):
         site.sql("ALTER TABLE hot.market_bars ADD COLUMN venue text")
         site.sql("UPDATE hot.market_bars SET venue = 'XNYS'")

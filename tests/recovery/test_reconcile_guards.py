@@ -3,6 +3,7 @@
 from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -20,6 +21,7 @@ from tiering.lifecycle.schema import read_layout
 from tiering.model import StorageClass, Transition
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
+from tiering.model.versions import Cause, Change
 from tiering.recovery import probes
 from tiering.recovery.plan.reconcile import LakeObject
 from tiering.recovery.reconcile import files, missing, run_reconciliation
@@ -27,6 +29,8 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.tables import TableReconcileRun, _convert_to_late_rows
 from tiering.recovery.return_to_service import LiveDestinations
 from tiering.stores.limits import fetch_bytes
+
+REPLACED = Change(Cause.REPLACE)
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +101,7 @@ def test_a_dry_run_repairs_nothing_and_does_not_resume_moves(bars, cold):
 
 
 def test_a_dry_run_replaces_no_unit(bars, cold):
-    start_run(bars, dry_run=True).replace_unit(cold.unit, None, "is hot again")
+    start_run(bars, dry_run=True).replace_unit(cold.unit, None, "is hot again", REPLACED)
 
     assert units(bars) == [cold]
 
@@ -159,7 +163,7 @@ def test_a_unit_that_lacks_one_row_stays_until_the_loss_is_accepted(bars, cold, 
     run = start_run(bars, now)
 
     missing.handle_lost_object(
-        run, DatasetObjects(run), cold, cold.row_count - 1, lambda: run.replace_unit(cold.unit, None, "is hot again")
+        run, DatasetObjects(run), cold, cold.row_count - 1, partial(run.replace_unit, cold.unit, None, "is hot again")
     )
 
     assert [record.location for record in units(bars)] == [cold.location]
@@ -168,10 +172,10 @@ def test_a_unit_that_lacks_one_row_stays_until_the_loss_is_accepted(bars, cold, 
 
 def test_an_object_that_is_taken_back_leaves_the_trash(bars, cold):
     run = start_run(bars)
-    run.replace_unit(cold.unit, None, "is hot again")
+    run.replace_unit(cold.unit, None, "is hot again", REPLACED)
     assert cold.location in [item.location for item in bars.stores.ledger.trash()]
 
-    run.replace_unit(cold.unit, cold, "is cold again")
+    run.replace_unit(cold.unit, cold, "is cold again", REPLACED)
 
     assert cold.location not in [item.location for item in bars.stores.ledger.trash()]
 

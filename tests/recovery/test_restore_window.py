@@ -266,6 +266,7 @@ def test_a_later_file_with_the_generation_of_an_undo_is_no_rewrite_by_an_erasure
     site = install(WINDOW)
     merge(site)
     site.ok("undo", "visits/2025-01-01", "--at", NOW)  # no move has written this generation, the third
+    site.sweep_at_once()  # otherwise the restored database has an exact copy
     with undone.in_postgres(site):
         untier(site)
         site.sql("DELETE FROM visits WHERE seen_at < '2025-02-01' AND id % 2 = 0")

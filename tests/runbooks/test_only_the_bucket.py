@@ -5,6 +5,7 @@ import pytest
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.installation import Installation
 from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
+from tests.support.undone import lose_databases
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.policy.spans import EARLIEST, LATEST
@@ -27,13 +28,6 @@ def add_views(site, month):
             SELECT timestamptz '{month}-01Z' + n * interval '1 h', n / 7.0, ARRAY['a', n::text]
             FROM generate_series(1, 50) n"""
     )
-
-
-def lose_databases(site, stack):
-    for name in {site.sql("SELECT current_database()", database=tier)[0][0] for tier in ("hot", "warm")}:
-        with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
-            cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
-            cursor.execute(f"CREATE DATABASE {name}")
 
 
 @pytest.fixture

@@ -45,3 +45,10 @@ def in_lake(site):
             site.destroy_object(key)
         else:  # some are under object lock
             site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
+
+
+def lose_databases(site, stack):
+    for name in {site.sql("SELECT current_database()", database=tier)[0][0] for tier in ("hot", "warm")}:
+        with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+            cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
+            cursor.execute(f"CREATE DATABASE {name}")

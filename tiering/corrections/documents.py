@@ -54,7 +54,7 @@ from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import format_id, parse_id
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import list_superseded, put_superseded
 from tiering.stores.ledger.units import read_units
 from tiering.stores.mongo.versions import exclude_object_ids_after, read_greatest_object_id
@@ -105,9 +105,9 @@ class DocumentDeletion(DeletionEffects):
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do nothing. A collection needs no preparation, because the policy file declares its columns."""
 
-    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[TrashStore, str]:
         """Return the database and the collection in which the time range's deleted documents are saved for an undo."""
-        return "documents", trash_location(
+        return TrashStore.DOCUMENTS, trash_location(
             _trash_collection(context), Side.HOT, None if plan.is_undated(context.unit) else context.unit
         )
 
@@ -197,7 +197,7 @@ class DocumentDeletion(DeletionEffects):
         if hot_collection_of(context).count(context.unit):
             return False
         if warm.count(context.unit):
-            context.record_trash(connection, "documents", trash_location(warm, Side.WARM, context.unit))
+            context.record_trash(connection, TrashStore.DOCUMENTS, trash_location(warm, Side.WARM, context.unit))
         return True
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
@@ -352,7 +352,8 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in read_units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
-            takeover.recount_unit(connection, record.unit, warm_collection_of(context).count(record.unit))
+            count = warm_collection_of(context).count(record.unit)
+            takeover.recount_unit(connection, record.unit, count, context.record.change)
 
 
 def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:

@@ -18,7 +18,7 @@ from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, TimeFormat, Unit
 from tiering.stores.ledger.columns import known_columns, without_timeline
 from tiering.stores.ledger.move_details import CorrectionDetails
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 
@@ -57,7 +57,7 @@ class RowEffects(RewriteEffects, Protocol):
         context.audit(connection, self.action, **audited, reason=request.reason)
         return context.record
 
-    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[TrashStore, str]:
         """Return the database and the table or collection in which the old rows are saved for an undo."""
 
     def change_hot_rows(self, context: MoveContext, connection: Connection, target: UnitSelection) -> int:

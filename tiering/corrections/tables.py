@@ -54,7 +54,7 @@ from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
 from tiering.stores.arrow.sizes import row_sizes
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier, map_errors
@@ -91,9 +91,9 @@ class TableDeletion(DeletionEffects):
         require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), "delete from")
         read_layout(dataset)
 
-    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[TrashStore, str]:
         """Return the database and the table in which the time range's deleted rows are saved for an undo."""
-        return "hot", _trash_table(context)
+        return TrashStore.HOT, _trash_table(context)
 
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
         """Return the total size in bytes of the tables that hold deleted rows for an undo."""
@@ -153,7 +153,7 @@ class TableDeletion(DeletionEffects):
                 children[_trash_table(child_context)] = _unit_rows(child_context, hot)
             count = rows.delete_unchanged(target.versions, _trash_table(context), children)
             for table in (_trash_table(context), *children):
-                trash.set_size(connection, "hot", table, partitions.size_bytes(hot, table))
+                trash.set_size(connection, TrashStore.HOT, table, partitions.size_bytes(hot, table))
             return count
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
@@ -169,7 +169,7 @@ class TableDeletion(DeletionEffects):
             trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
             trash_sealed_table(hot, context.dataset.name, sealed, trash)
             late_guard.remove_unit(hot, context.unit)
-            context.record_trash(connection, "hot", trash)
+            context.record_trash(connection, TrashStore.HOT, trash)
             return True
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
@@ -187,7 +187,7 @@ def commit_table_rewrite(
 ) -> MoveRecord:
     """Commit the new copy that a delete or an update has written, and record the size of the saved old rows."""
     with context.hot_transaction(ledger) as hot:
-        trash.set_size(ledger, "hot", trash_table, partitions.size_bytes(hot, trash_table))
+        trash.set_size(ledger, TrashStore.HOT, trash_table, partitions.size_bytes(hot, trash_table))
     drop_stage_table(ledger, partitions.stage_table(context.unit, "late"))
     return replace_unit_copy(context, ledger, old_copy)
 

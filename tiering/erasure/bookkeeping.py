@@ -39,7 +39,7 @@ COLUMNS_WITH_NUMBERS = frozenset(
         "tiering.validation_result.result",
     }
 )
-_RECORD_PREFIXES = ("iceberg/", "erasure/", "compliance/", "audit/head/", "_marks/")
+_RECORD_PREFIXES = ("iceberg/", "erasure/", "compliance/", "audit/head/", "_marks/", "_versions/")
 
 
 def has_common_number(person: DataSubject, digits_max: int = COMMON_DIGITS_MAX) -> bool:

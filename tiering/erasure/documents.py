@@ -29,6 +29,7 @@ from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.document_time import time_field
 from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
+from tiering.model.versions import ERASURE
 from tiering.policy.spans import unit_bounds
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import to_lake_batch
@@ -175,4 +176,4 @@ def _recount_warm_units(
             continue
         count = documents.count(collection, time_field(dataset), record.unit.begin, record.unit.end)
         with stores.warm.transaction("count", str(record.unit)) as connection:
-            recount_unit(connection, record.unit, count)
+            recount_unit(connection, record.unit, count, ERASURE)

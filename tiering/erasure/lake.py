@@ -39,10 +39,11 @@ from tiering.lifecycle.plan import ErasedObjects
 from tiering.model import Dataset, Tier
 from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
+from tiering.model.versions import ERASURE
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.objects import forget_objects
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import TrashStore, UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import append_audit, read_units
@@ -168,7 +169,7 @@ def times_after(
 ) -> Iterator[tuple[DataSubject, datetime]]:
     """Yield (person, timestamp) for the people's rows in the given Parquet files that are dated after `until`."""
     matcher = SubjectMatcher(column, locator.people)
-    for key in {stores.key(item.place) for item in places if item.store == "lake"}:
+    for key in {stores.key(item.place) for item in places if item.store == TrashStore.LAKE}:
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             yield from matcher.times_after(file, until)
 
@@ -292,12 +293,12 @@ def _swap_files(
             return
 
         new_records = [item.new for item in swaps if item.new]
-        swap_cold(stores, connection, dataset, [item.old for item in swaps], new_records)
+        swap_cold(stores, connection, dataset, [item.old for item in swaps], new_records, ERASURE)
         row_counts = defaultdict(list)
         for item in swaps:
             if not item.new:
                 # Remove an empty unit, so that later rows are ordinary hot rows and move as usual.
-                delete_unit(connection, item.old.unit)
+                delete_unit(connection, item.old.unit, ERASURE)
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
@@ -354,7 +355,7 @@ def purge_old_objects(
         stores.objects.delete([stores.key(place) for place in old_locations])
         stores.objects.delete_versions(manifests)
         for place in old_locations:
-            set_reclaimed(connection, "lake", place, is_gone=True)
+            set_reclaimed(connection, TrashStore.LAKE, place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
         for item in old_places:
             erasure_ledger.record_outcome(connection, erasures[item.person].erasure_id, item.place, {})

@@ -39,6 +39,7 @@ from tiering.model.subjects import SubjectColumn
 from tiering.query import RowFilter
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.read_copies import recount_rehydrated
+from tiering.stores.ledger.records import TrashStore
 from tiering.stores.ledger.takeover import reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
@@ -330,5 +331,5 @@ def _drop_table_copy(
 
 
 def _mark_reclaimed(ledger: Connection, table: str) -> None:
-    for store in ("hot", "warm"):
+    for store in (TrashStore.HOT, TrashStore.WARM):
         set_reclaimed(ledger, store, table, is_gone=True)

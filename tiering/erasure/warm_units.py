@@ -32,6 +32,7 @@ from tiering.lifecycle.plan import plan_columns
 from tiering.lifecycle.schema import unguard_emptied_unit, warm_columns
 from tiering.lifecycle.tables import swap_warm
 from tiering.model import Dataset, Fingerprint, Tier, Unit
+from tiering.model.versions import ERASURE
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
@@ -103,7 +104,7 @@ def _erase_in_place(
                 counts = remove_rows(connection, dataset, table, people, (), scope)
 
             record = replace(record, row_count=record.row_count - counts.total(), fingerprint=None)
-            stores.ledger.put_unit(connection, record)
+            stores.ledger.put_unit(connection, record, ERASURE)
             for person, count in counts.items():
                 details = {"erasure": erasures[person].erasure_id, "rows": count}
                 append_audit(connection, actor, "erase-rows", dataset.name, unit.begin, details)
@@ -149,7 +150,7 @@ def _remove_unit(
     stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord, trash_table: str
 ) -> None:
     partitions.drop(connection, stores.warm_tables.take(connection, dataset, record, trash_table))
-    delete_unit(connection, record.unit)
+    delete_unit(connection, record.unit, ERASURE)
 
 
 def _rebuild_warm_unit(
@@ -224,7 +225,7 @@ def _swap_warm_table(
         partitions.drop(connection, stage)
         return
     new_record = swap_warm(
-        stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), trash_table
+        stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), trash_table, ERASURE
     )
 
     # The old table has the people's rows, so it does not stay in the trash for an undo.
@@ -237,7 +238,7 @@ def _swap_warm_table(
         if leftover:
             partitions.drop(connection, leftover)
         new_record = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
-        stores.ledger.put_unit(connection, new_record)
+        stores.ledger.put_unit(connection, new_record, ERASURE)
 
 
 def _filtered_relation(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:

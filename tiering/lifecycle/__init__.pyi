@@ -73,6 +73,8 @@ from .stores.table_space import list_leaf_tables as list_leaf_tables
 from .stores.table_space import read_row_estimate as read_row_estimate
 from .stores.table_space import sample_table as sample_table
 from .stores.untier_journal import forget_journal as forget_journal
+from .stores.version_copies import list_version_copies as list_version_copies
+from .stores.version_copies import read_version_copies as read_version_copies
 from .sweep import SweepResult as SweepResult
 from .sweep import end_undo as end_undo
 from .sweep import run_sweep as run_sweep
@@ -83,6 +85,7 @@ from .undo.undo_requests import cancel_expiries as cancel_expiries
 from .undo.undo_requests import list_undoable as list_undoable
 from .undo.undo_requests import nothing_to_undo_error as nothing_to_undo_error
 from .undo.undo_requests import undo_moves as undo_moves
+from .undo.undo_unit import preview_rescue as preview_rescue
 from .undo.undo_unit import return_to_superseded as return_to_superseded
 from .unfinished import list_stopped_work as list_stopped_work
 from .unfinished import warn_of_stopped_work as warn_of_stopped_work

@@ -18,7 +18,7 @@ from tiering.model import Dataset, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import DirectExportDetails
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashStore
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.objects.answers import is_class_refused
 from tiering.stores.opening import Stores
@@ -43,7 +43,9 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     if is_object_url(move.target) and move.target != (record and record.location):
         # A target is recorded before its upload, so the object may not exist.
         with suppress(errors.NotFound):
-            context.record_trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
+            context.record_trash(
+                connection, TrashStore.LAKE, move.target, stores.objects.stat(stores.key(move.target)).size
+            )
     takeover.mark_undone(connection, [move.move_id], (record or move).unit.generation)
     context.audit(connection, "cancel", transition=move.transition, reason=reason)
     if record and record.tier is Tier.WARM:

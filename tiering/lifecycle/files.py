@@ -27,7 +27,7 @@ from tiering.policy.spans import unit_bounds
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.move_details import StorageClassDetails
 from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_objects, put_objects
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.survey import lease_owners, list_unit_records
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
@@ -262,14 +262,14 @@ class FileTransition(TransitionEffects):
                 require_no_hold(context, connection)
                 old_class = details.class_before
                 expired_record = UnitRecord(context.unit, Tier.EXPIRED, location, False, 0, 0, storage_class=old_class)
-                context.stores.ledger.put_unit(connection, expired_record)
-                context.record_trash(connection, "files", f"{location}#{context.unit}", record.bytes_before)
+                context.put_unit(connection, expired_record)
+                context.record_trash(connection, TrashStore.FILES, f"{location}#{context.unit}", record.bytes_before)
                 context.audit(connection, "expire", rows=record.row_count, bytes=record.bytes_before, location=location)
             elif new_class is not StorageClass.STANDARD:
                 unit = UnitRecord(
                     context.unit, tier_of(new_class), location, False, record.row_count, record.bytes_after
                 )
-                context.stores.ledger.put_unit(connection, replace(unit, storage_class=new_class))
+                context.put_unit(connection, replace(unit, storage_class=new_class))
                 context.audit(
                     connection, "archive", objects=record.row_count, bytes=record.bytes_after, storage_class=new_class,
                     before=details.class_before,

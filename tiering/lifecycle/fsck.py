@@ -36,7 +36,7 @@ from tiering.policy.spans import subtract_span
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.read_copies import list_copies
-from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.survey import list_stale_moves
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectStat
@@ -204,7 +204,7 @@ class _DatasetCheck:
         def check_bucket() -> Iterator[FsckFinding]:
             listing.update({stores.location(o.key): o for o in stores.objects.list(f"lake/{name}/")})
             yield from self._check_objects(records, listing)
-            yield from self._check_trash([item for item in trash if item.store == "lake"], listing)
+            yield from self._check_trash([item for item in trash if item.store == TrashStore.LAKE], listing)
 
         parts = [(_LAKE, check_bucket), (_LAKE, lambda: self._check_lake(records)), (_LEDGER, self._check_moves)]
         if self.dataset.form is Form.TABLE:
@@ -212,7 +212,7 @@ class _DatasetCheck:
         elif stores.hot_documents.is_configured:
             parts += [(_DOCUMENTS, lambda: find_unknown_documents(stores, self.dataset))]
             parts += [(_DOCUMENTS, lambda: find_emptied_units(stores, self.dataset, records))]
-        other_trash = [item for item in trash if item.store != "lake"]
+        other_trash = [item for item in trash if item.store != TrashStore.LAKE]
         parts += [(_warm_store(self.dataset), lambda: self._check_trash(other_trash, listing))]
         findings = [finding for store, part in parts for finding in self.reader.check(store, name, part)]
         return findings, (len(records), len(listing))
@@ -398,21 +398,21 @@ class _DatasetCheck:
                 )
 
     def _trash_exists(self, item: TrashRecord, listing: dict[str, ObjectStat]) -> bool:
-        if item.store == "lake":
+        if item.store == TrashStore.LAKE:
             return item.location in listing
         if has_deleted_rows(item.location) or has_updated_rows(item.location):
             return True  # it is recorded before it is made, and a delete may find nothing to put there
         if location := item.document_location:
             # Check only the collection: a cold unit's range holds just the late changes and may have been empty.
             return database_of(self.stores, location).exists(location.collection)
-        if item.store == "hot":
+        if item.store == TrashStore.HOT:
             return True  # after a crash the hot copy may still have its old name; TWO_COPIES reports that
         with self.stores.warm.transaction("check", item.location, read_only=True) as connection:
             return partitions.relation_exists(connection, item.location)
 
     def _is_object_locked(self, item: TrashRecord) -> bool:
         """Return whether S3 Object Lock prevents the cleanup job from deleting an old Parquet file."""
-        if item.store != "lake" or not self.dataset.lock:
+        if item.store != TrashStore.LAKE or not self.dataset.lock:
             return False
         try:
             until = self.stores.objects.locked_until(self.stores.key(item.location))

@@ -24,7 +24,7 @@ from tiering.model.hints import LIFT_HOLD_HINT
 from tiering.model.text import plural
 from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, MoveUpdate, TrashStore, UnitRecord
 from tiering.stores.ledger.survey import previous_unit_rows
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -163,12 +163,16 @@ class MoveContext:
             return self.read_layout(self.dataset)
         return columns.record_layout(self.stores, self.dataset, self.owner)
 
+    def put_unit(self, connection: Connection, record: UnitRecord) -> None:
+        """Record where this move has put its time range, in the transaction that commits the move."""
+        self.stores.ledger.put_unit(connection, record, self.record.change)
+
     def audit(self, connection: Connection, action: str, **details: object) -> None:
         """Add a record about this move to the audit trail, in the caller's transaction."""
         details |= {"move_id": self.record.move_id, "generation": self.unit.generation}
         units.append_audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
 
-    def record_trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
+    def record_trash(self, connection: Connection, store: TrashStore, location: str, size_bytes: int = 0) -> None:
         """Record an old copy of the rows, which is kept for undo until the cleanup job deletes it, in the caller's
         transaction.
         """
@@ -183,7 +187,7 @@ class MoveContext:
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
         # A compressed chunk of TimescaleDB goes to the trash uncompressed.
         size_bytes = partitions.size_bytes(connection, location) if unit.is_compressed else unit.size_bytes
-        self.record_trash(connection, "warm", location, size_bytes)
+        self.record_trash(connection, TrashStore.WARM, location, size_bytes)
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:

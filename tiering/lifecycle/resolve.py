@@ -31,7 +31,7 @@ from tiering.stores.bson.edit import DOCUMENT
 from tiering.stores.bson.text import format_id, parse_key, relaxed_text
 from tiering.stores.bson.versions import combine_versions, has_path, missing_paths
 from tiering.stores.ledger import conflicts as ledger
-from tiering.stores.ledger.records import Remedy
+from tiering.stores.ledger.move_details import Remedy
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.mongo.versions import replace_unchanged
 from tiering.stores.opening import Stores

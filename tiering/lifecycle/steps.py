@@ -42,7 +42,7 @@ from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.rows.return_rows import return_quarantined_rows, seal_takes_rows
 from tiering.lifecycle.schema import columns
 from tiering.model import State, Transition
-from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.move_details import MoveDetails, Remedy
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.unique_indexes import has_repeated_key
@@ -286,7 +286,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
             kind_of(context.dataset).require_suite(context)
         report = retry_conflicts(checkpoint, context)
     except (errors.IncompatibleColumns, errors.DocumentConflict) as exc:
-        return StepResult(_quarantine_move(context, str(exc), record.state))
+        return StepResult(_quarantine_move(context, str(exc), record.state, remedy=_remedy_for(exc)))
     seconds = time.perf_counter() - started_at
     # What a step returns reaches Prefect's artifacts, where no erasure can follow it.
     public_report = _without_samples(report) if context.dataset.subject else report
@@ -304,7 +304,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
             State.SEALED,
             checkpoints_passed=int(report.passed),
             row_count=record.row_count if row_count is None else row_count,
-            details=MoveDetails(is_checked=True, has_validation=report.validation is not None),
+            details=MoveDetails(is_checked=True, checked_count=row_count, has_validation=report.validation is not None),
         )
         validation_results.store_result(connection, record, report.validation, report.passed)
     return StepResult(record, seconds, public_report)
@@ -362,7 +362,7 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
     except (errors.IncompatibleColumns, errors.DuplicateRows, errors.DocumentConflict, errors.UnsupportedValue) as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
-        return StepResult(_quarantine_move(context, str(exc), resume_at))
+        return StepResult(_quarantine_move(context, str(exc), resume_at, remedy=_remedy_for(exc)))
     except errors.VerificationError as exc:
         # After its release, the move makes a new copy: the bad one cannot become correct.
         _quarantine_move(context, str(exc), State.SEALED, is_unequal=True)
@@ -408,12 +408,20 @@ def _explain_forced_duplicates(context: MoveContext) -> Iterator[None]:
         raise errors.DuplicateRows("move", str(context.unit), cause, hint) from None
 
 
+def _remedy_for(error: errors.TieringError) -> Remedy | None:
+    """Return the command that may fix an error. If it does not, the released move only repeats the failed step."""
+    if isinstance(error, errors.DocumentConflict):
+        return Remedy.RESOLVE_CONFLICTS
+    return Remedy.CONVERT if isinstance(error, errors.IncompatibleColumns) else None
+
+
 def _quarantine_move(
     context: MoveContext,
     problem: str,
     resume_at: State,
     *,
     is_unequal: bool = False,
+    remedy: Remedy | None = None,
     report: CheckpointReport | None = None,
 ) -> MoveRecord:
     """Pause a move until an operator runs `tiering release`. The move will then continue from the state `resume_at`.
@@ -426,7 +434,7 @@ def _quarantine_move(
         context.audit(connection, "quarantine", problem=problem)
         if is_unequal:
             context.audit(connection, "verification-failed", error=problem)
-        details = MoveDetails(resume_state=resume_at, is_unequal=is_unequal)
+        details = MoveDetails(resume_state=resume_at, is_unequal=is_unequal, remedy=remedy)
         if returns_rows:
             details |= MoveDetails(resume_state=State.PLANNED, is_checked=False)
         if report:

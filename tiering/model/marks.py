@@ -7,7 +7,7 @@ compares the counters.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
@@ -15,6 +15,9 @@ from typing import Any
 
 SEQUENCES = ("move", "erasure", "trash", "hold")
 """The metadata tables whose IDs are used in the names of other objects, such as the collection `trash_news_17`."""
+
+VERSIONS_PER_MARK = 16
+"""How many versions of time ranges a mark carries, for the case that both the ledger and the bucket lose them."""
 
 Horizons = Mapping[str, datetime]
 """For each dataset, the end of the newest time range that has been moved. No later row has ever been moved."""
@@ -37,6 +40,8 @@ class Mark:
     Attributes:
         ids: The last ID that each of the metadata tables in `SEQUENCES` had issued.
         rows: The number of rows that each dataset had in the warm and cold tiers.
+        versions: The newest versions of time ranges as JSON objects, newest first. None before release 0.9.0.
+        changing: The dataset and start of each time range whose correction was about to commit.
     """
 
     number: int
@@ -44,12 +49,15 @@ class Mark:
     horizons: Horizons = field(default_factory=dict, compare=False)
     ids: Mapping[str, int] = field(default_factory=dict, compare=False)
     rows: Mapping[str, int] = field(default_factory=dict, compare=False)
+    versions: Sequence[Mapping[str, Any]] | None = field(default=None, compare=False)
+    changing: Sequence[tuple[str, datetime]] = field(default=(), compare=False)
 
     def to_json(self) -> dict[str, Any]:
         """Convert this restore detection marker to the JSON object that is written to each database and bucket."""
         horizons = horizons_to_json(self.horizons)
         counts = {"ids": dict(self.ids), "rows": dict(self.rows)}
-        return {"number": self.number, "token": self.token, "horizons": horizons, **counts}
+        history = {"versions": self.versions, "changing": [[name, begin.isoformat()] for name, begin in self.changing]}
+        return {"number": self.number, "token": self.token, "horizons": horizons, **counts, **history}
 
     @classmethod
     def from_json(cls, document: Any) -> Mark | None:
@@ -57,9 +65,10 @@ class Mark:
         try:
             ids = {name: int(document["ids"][name]) for name in SEQUENCES if name in document["ids"]}
             rows = {dataset: int(count) for dataset, count in document["rows"].items()}
-            return cls(
-                int(document["number"]), str(document["token"]), horizons_from_json(document["horizons"]), ids, rows
-            )
+            horizons = horizons_from_json(document["horizons"])
+            changing = [(name, datetime.fromisoformat(begin)) for name, begin in document.get("changing", ())]
+            versions = document.get("versions")
+            return cls(int(document["number"]), str(document["token"]), horizons, ids, rows, versions, changing)
         except (TypeError, KeyError, ValueError, AttributeError, OverflowError):
             return None
 

@@ -11,12 +11,14 @@ from tiering.model.text import plural
 class Repair:
     """One correction that `tiering reconcile` made, or would make in a dry run.
 
-    `unit` names the affected time range, and is empty if the correction does not concern one.
+    `unit` names the affected time range, and is empty if the correction does not concern one. `may_lose_rows` is
+    set in a dry run if only the real run can tell whether rows are lost.
     """
 
     dataset: str
     unit: str
     text: str
+    may_lose_rows: bool = False
 
 
 @dataclass(frozen=True, slots=True)

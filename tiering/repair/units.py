@@ -6,22 +6,23 @@ moved back to the hot tier.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
 
 from tiering import errors
 from tiering.context import select_families
 from tiering.lifecycle import list_kept_ranges, list_tiered_units, read_holds, resume_tiering, untier_dataset
-from tiering.lifecycle.compliance import read_erased_objects
+from tiering.lifecycle.compliance import read_certified_rewrites, read_erased_objects
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.planning import survey_dataset
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.versions import RangeHistory
 from tiering.policy.spans import overlaps_any
 from tiering.repair.comparison import Comparison
 from tiering.stores.ledger.kept_ranges import list_ranges_kept_by
-from tiering.stores.ledger.reconciliation import written_files
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.versions import read_versions
 from tiering.stores.opening import Stores
 
 _ACTOR_PREFIX = "repair by "
@@ -55,15 +56,12 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
     begins = _find_touched_begins(comparison, dataset)
     records = [record for record in list_stored_units(comparison.side, dataset) if record.unit.begin in begins]
     successors = read_erased_objects(stores) if records and dataset.subject else {}
-    later_keys = _list_later_files(comparison, dataset, successors) if successors else set()
+    rewrites = read_certified_rewrites(stores) if successors else {}
     for record in reversed(records):
-        successor = successors.get(stores.key(record.location)) if record.tier is Tier.COLD else None
-        if successor in later_keys:
-            comparison.warnings.append(
-                f"{record.unit.name} was changed after the time `--to`, and an erasure then deleted its earlier "
-                "Parquet file. The repair cannot restore the rows or values that were only in that file."
-            )
-            comparison.unchecked.append(record.unit.name)
+        key = stores.key(record.location) if record.tier is Tier.COLD else ""
+        successor = successors.get(key)
+        if successor and successor != rewrites.get(key):
+            _check_successor(comparison, record.unit, key, successor)
         try:
             if successor:  # an erasure has replaced the file, by one with the other people's rows
                 load(replace(record, location=stores.location(successor), sha256="", size_bytes=0))
@@ -75,21 +73,27 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
             comparison.unchecked.append(record.unit.name)
 
 
-def _list_later_files(comparison: Comparison, dataset: Dataset, successors: Mapping[str, str | None]) -> set[str]:
-    """Return the S3 keys of the files that moves have written since the backup, or of their rewrites by erasures.
+def _check_successor(comparison: Comparison, unit: Unit, key: str, successor: str) -> None:
+    """Report how the file `successor` differs from the file `key`, which an erasure has deleted.
 
-    An erasure records a time range's current file as the successor of all its older files. If the successor is one of
-    these keys, it lacks more than the erased rows, such as the rows that `tiering delete` has removed.
+    An erasure records a time range's current file as the successor of all its older files, whatever came in between.
     """
-    keys = _list_written_keys(comparison.stores, dataset) - _list_written_keys(comparison.side, dataset)
-    return {successor for key in keys if (successor := successors.get(key, key)) is not None}
-
-
-def _list_written_keys(stores: Stores, dataset: Dataset) -> set[str]:
-    with stores.warm.transaction("list the files of", dataset.name, read_only=True) as connection:
-        locations = written_files(connection, dataset.name).values()
-    # `stores.key` would refuse the URL of a move that wrote to a former bucket.
-    return {location.removeprefix(stores.location("")) for location in locations}
+    with comparison.stores.warm.transaction("read the history of", unit.name, read_only=True) as connection:
+        history = RangeHistory(read_versions(connection, unit.dataset, [unit.begin])[unit.begin])
+    by_key = {version.key: version for version in history.versions}
+    earlier = by_key.get(key)
+    later = by_key.get(successor)
+    if not (earlier and later and history.has_only_more_rows(earlier, later)):
+        comparison.warnings.append(
+            f"{unit.name} was changed after the time `--to`, and an erasure then deleted its earlier "
+            "Parquet file. The repair cannot restore the rows or values that were only in that file."
+        )
+        comparison.unchecked.append(unit.name)
+    elif not history.has_same_rows(earlier, later) and history.versions[-1].key != successor:
+        comparison.warnings.append(
+            f"Rows were added to {unit.name} after the time `--to`, and an erasure then deleted its earlier Parquet "
+            "file. The repair treats the added rows as if they had been there at that time."
+        )
 
 
 def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:

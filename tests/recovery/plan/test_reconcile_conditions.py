@@ -1,30 +1,15 @@
 """A reconciliation continues only with a later, intact file, and calls no loss an expiry."""
 
-from dataclasses import replace
 from datetime import timedelta
 
 from tests.support.builders import dataset, policy, unit
-from tiering.model import StorageClass
 from tiering.recovery.plan import reconcile
-
-CURRENT = reconcile.LakeObject(unit(generation=2), "file", 1, StorageClass.STANDARD, True, move_id=5, row_count=10)
-
-
-def test_only_later_unknown_files_succeed_the_recorded_one():
-    merged = replace(CURRENT, move_id=6, row_count=20)
-    erased = replace(CURRENT, row_count=9)
-    others = [CURRENT, replace(erased, move_id=4), replace(merged, is_unknown=False), replace(merged, unit=unit())]
-    assert reconcile.successor_objects([erased, *others, merged], CURRENT.unit, CURRENT) == [merged, erased]
 
 
 def test_a_file_must_have_the_hash_in_its_key():
     key = f"lake/bars/year=2024/20240105-g1-{'a' * 16}.parquet"
     assert reconcile.key_matches_hash(key, "a" * 64)
     assert not reconcile.key_matches_hash(key, "a" * 15 + "b" * 49)
-
-
-def test_a_file_is_followed_through_every_erasure():
-    assert reconcile.last_rewrite({"b": "c", "a": "b"}, "a") == "c"
 
 
 def test_the_trash_of_another_dataset_or_of_a_delete_is_not_a_source():

@@ -25,7 +25,7 @@ def stored_move(transition, target="", **stored):
 
 def test_each_released_key_belongs_to_exactly_one_record():
     keys = [field.alias for record in DetailsRecord.__subclasses__() for field in record.model_fields.values()]
-    assert sorted(keys) == RELEASED_KEYS
+    assert sorted(keys) == sorted([*RELEASED_KEYS, "checked_count", "remedy"])
     assert len(RECORD_BY_ATTRIBUTE) == len(keys)
 
 

@@ -53,8 +53,8 @@ def test_a_confirmed_mark_never_goes_back(database):
 
 def test_only_a_later_reconciliation_ends_a_divergence(database):
     divergence = Divergence("lake", DivergenceKind.DECLARED, "restored", None, "token")
-    first = marks.add_mark(database, "first", [])
-    second = marks.add_mark(database, "second", [])
+    first, _ = marks.add_mark(database, "first", [])
+    second, _ = marks.add_mark(database, "second", [])
     database.call(marks.mark_settled, first.number)
     marks.record_divergences(database, [divergence], first.number)
     assert marks.read_state(database).recorded == (divergence,)
@@ -66,14 +66,14 @@ def test_only_a_later_reconciliation_ends_a_divergence(database):
 def test_a_mark_has_the_end_of_the_newest_unit(ledger, database):
     ledger.add_unit(EARLIER)
     ledger.add_unit()
-    assert marks.add_mark(database, "token", ["events", "orders"]).horizons == {"events": UNIT.end}
+    assert marks.add_mark(database, "token", ["events", "orders"])[0].horizons == {"events": UNIT.end}
 
 
 def test_no_number_is_issued_again_after_a_restore(ledger, database):
     for used in (9000, 10):
         marks.skip_numbers(database, used, {"move": used})
     assert ledger.add_move().move_id > 9000
-    assert marks.add_mark(database, "token", []).number > 9000
+    assert marks.add_mark(database, "token", [])[0].number > 9000
 
 
 def test_of_two_takeovers_only_the_first_replaces_the_claim(database):

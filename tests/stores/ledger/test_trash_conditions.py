@@ -4,11 +4,16 @@ from datetime import timedelta
 
 import pytest
 
+import tiering.sql
 from tests.stores.ledger.rows import FAR_FUTURE, FOREIGN, LATER, NEIGHBOURS, TICK, UNIT, file_of
 from tests.support.builders import NOW
-from tiering.stores.ledger import definitions, expiries, lake_catalog, reconciliation, takeover, trash
+from tiering.model.versions import Cause
+from tiering.stores.ledger import definitions, expiries, lake_catalog, marks, reconciliation, takeover, trash
 from tiering.stores.ledger.compacted import CompactedFile, put_compacted
 from tiering.stores.ledger.move_details import ExpiryDetails
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.ledger.versions import read_versions
+from tiering.stores.postgres.connection import execute
 
 
 def test_trash_is_due_only_after_its_time_and_in_its_dataset(ledger, database):
@@ -212,17 +217,25 @@ def test_every_copy_depends_on_the_definition(ledger, database, add, count, lake
     assert database.call(definitions.count_dependent_units, "events", in_lake=True, all_trash=False) == lake_count
 
 
-@pytest.mark.parametrize(("later_move", "expected"), [
-    ({}, set()), ({"transition": "expire"}, set()), ({"transition": "untier", "undone_generation": 1}, set()),
-    ({"state": "COPIED"}, {"old"}), ({"undone_generation": 1}, {"old"}),
-    ({"unit": LATER}, {"old"}), ({"unit": FOREIGN}, {"old"}),
+@pytest.mark.parametrize(("later_move", "is_recorded"), [
+    ({}, False), ({"transition": "expire"}, False), ({"transition": "untier", "undone_generation": 1}, False),
+    ({"state": "COPIED"}, True), ({"undone_generation": 1}, True), ({"unit": LATER}, True), ({"unit": FOREIGN}, True),
 ])  # fmt: skip
-def test_undone_rows_belong_in_the_hot_tier_until_they_move_again(ledger, database, later_move, expected):
-    ledger.add_trash(ledger.add_move(), "moved", store="hot")
-    ledger.add_trash(ledger.add_move(undone_generation=1), store="hot")
-    ledger.add_trash(ledger.add_move(transition="delete", undone_generation=1), "deleted", store="hot")
+def test_the_baseline_has_an_undo_whose_rows_have_not_moved_again(ledger, database, later_move, is_recorded):
+    ledger.add_move()
+    undone = ledger.add_move(undone_generation=1)
+    cancelled_delete = ledger.add_move(transition="delete", undone_generation=1)
+    mark, _ = marks.add_mark(database, "token", [])
+    details = {"moves": [undone.move_id, cancelled_delete.move_id]}
+    database.call(append_audit, "operator", "undo", UNIT.dataset, UNIT.begin, details)
     ledger.add_move(**later_move)
-    assert database.call(reconciliation.undone_sources, "events") == expected
+
+    database.call(execute, tiering.sql.read("ledger_7"))
+
+    versions = database.call(read_versions, "events", [UNIT.begin])[UNIT.begin]
+    returns = [(version.returned_move_ids, version.hot_mark) for version in versions[:-1]]
+    assert returns == ([((undone.move_id,), mark.number)] if is_recorded else [])
+    assert versions[-1].cause is Cause.BASELINE
 
 
 def test_only_a_finished_move_has_published_its_file(ledger, database):

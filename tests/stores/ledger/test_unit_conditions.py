@@ -10,6 +10,7 @@ from tiering import errors
 from tiering.model import Fingerprint, TimeFormat
 from tiering.model.document_time import TimeField
 from tiering.model.trash_name import GIVE_BACK
+from tiering.model.versions import ERASURE
 from tiering.stores.ledger import (
     audit,
     compacted,
@@ -30,9 +31,9 @@ from tiering.stores.ledger import (
 from tiering.stores.ledger.units import append_audit
 
 CHANGES = {
-    "forget": lambda connection, move: takeover.forget_unit(connection, UNIT),
+    "forget": lambda connection, move: takeover.forget_unit(connection, UNIT, ERASURE),
     "cancel": lambda connection, move: takeover.cancel_move(connection, UNIT),
-    "recount": lambda connection, move: takeover.recount_unit(connection, UNIT, 1),
+    "recount": lambda connection, move: takeover.recount_unit(connection, UNIT, 1, ERASURE),
     "untier": lambda connection, move: takeover.mark_moves_undone(connection, UNIT),
     "erasure": lambda connection, move: takeover.reset_for_erasure(connection, "events", UNIT.begin),
     "restored rows": lambda connection, move: takeover.mark_rows_restored(connection, move, 1),
@@ -70,7 +71,7 @@ def test_a_change_of_one_unit_leaves_its_neighbours(ledger, database, name):
 
 def test_a_count_of_warm_documents_does_not_change_a_cold_unit(ledger, database):
     record = ledger.add_unit()
-    database.call(takeover.recount_unit, UNIT, 1)
+    database.call(takeover.recount_unit, UNIT, 1, ERASURE)
     assert ledger.units("events") == [record]
 
 

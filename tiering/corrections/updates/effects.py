@@ -39,7 +39,7 @@ from tiering.lifecycle.tables import Stage, analyze_stage, create_stage
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier
@@ -119,9 +119,9 @@ class TableUpdate(RowEffects):
     action = "update"
     noun = "an update"
 
-    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[TrashStore, str]:
         """Return the database and the table in which the time range's old and new values are saved for an undo."""
-        return "hot", partitions.trash_table(context.unit, context.record.correction.number, "updated")
+        return TrashStore.HOT, partitions.trash_table(context.unit, context.record.correction.number, "updated")
 
     def rewrite_unit(
         self, context: MoveContext, target: UnitSelection, old_copy: UnitRecord
@@ -245,7 +245,7 @@ class TableUpdate(RowEffects):
             if target.record:  # a refresh would compute this range without the rows that have moved
                 skip_invalidation(hot)
             count = rows.update_hot_rows(self.change)
-            trash.set_size(connection, "hot", rows.trash, partitions.size_bytes(hot, rows.trash))
+            trash.set_size(connection, TrashStore.HOT, rows.trash, partitions.size_bytes(hot, rows.trash))
             return count
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:

@@ -46,7 +46,7 @@ from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import DocumentDetails, MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
 from tiering.stores.pipe import read_ahead
@@ -355,7 +355,7 @@ def record_warm_unit(context: MoveContext, connection: Connection) -> None:
     unit = UnitRecord(
         move.unit, Tier.WARM, warm_collection_of(context).collection, False, move.row_count, move.bytes_after
     )
-    context.stores.ledger.put_unit(connection, unit)
+    context.put_unit(connection, unit)
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:
@@ -365,5 +365,5 @@ def trash_superseded(context: MoveContext, connection: Connection) -> bool:
     """
     trash = trash_collection(context)
     if has_any := trash.documents.exists(trash.collection):
-        context.record_trash(connection, "documents", trash_location(trash, Side.WARM))
+        context.record_trash(connection, TrashStore.DOCUMENTS, trash_location(trash, Side.WARM))
     return has_any

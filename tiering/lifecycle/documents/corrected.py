@@ -26,9 +26,7 @@ def commit_corrected_documents(context: MoveContext, connection: Connection, old
     count = warm.count(context.unit)  # of a cold unit, those that changed during its export
     if count:
         size = warm.documents.size_bytes(warm.collection, count)
-        context.stores.ledger.put_unit(
-            connection, UnitRecord(context.unit, Tier.WARM, warm.collection, False, count, size)
-        )
+        context.put_unit(connection, UnitRecord(context.unit, Tier.WARM, warm.collection, False, count, size))
     else:
-        takeover.forget_unit(connection, context.unit)
+        takeover.forget_unit(connection, context.unit, context.record.change)
     return context.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)

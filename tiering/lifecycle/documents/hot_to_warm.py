@@ -19,7 +19,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State
 from tiering.model.document_location import Side
 from tiering.stores.ledger.move_details import DocumentDetails
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import MoveRecord, TrashStore
 from tiering.stores.ledger.trash import is_in_trash
 from tiering.stores.pipe import map_in_background
 
@@ -134,7 +134,7 @@ def has_undone_copy(context: MoveContext) -> bool:
     """
     location = trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
     with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
-        return is_in_trash(connection, "documents", location)
+        return is_in_trash(connection, TrashStore.DOCUMENTS, location)
 
 
 def remove_copy(context: MoveContext) -> None:

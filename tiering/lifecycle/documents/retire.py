@@ -39,6 +39,7 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Transition
 from tiering.model.hints import RUN_AGAIN_HINT
+from tiering.model.versions import Cause, Change
 from tiering.stores.bson.batches import (
     RawBatch,
     document_keys,
@@ -126,7 +127,8 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
             _withdraw_copies(context, copies)
     if not context.record.lake_file.object_key:
         with hold_lease(context) as connection:
-            set_document_count(connection, context.unit, warm_collection_of(context).count(context.unit))
+            count = warm_collection_of(context).count(context.unit)
+            set_document_count(connection, context.unit, count, Change(Cause.RECOUNT))
     if has_locked:
         # The transaction may be a killed run's removal that still commits, or a delete by the application.
         raise _locked_error(context)

@@ -33,7 +33,7 @@ from tiering.model.document_location import DocumentLocation, Side, range_patter
 from tiering.model.document_time import time_field
 from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.records import TrashRecord
+from tiering.stores.ledger.records import TrashRecord, TrashStore
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
 
@@ -78,10 +78,10 @@ def record_source(context: MoveContext, connection: Connection, side: Side, size
         shared_collection, first_move_id = match.groups()
         shared_location = DocumentLocation(side, shared_collection).range_of(context.unit)
         # Two moves of one unit cannot share a collection, because their documents would be in the same range.
-        is_taken = trash.is_in_trash(connection, "documents", str(shared_location))
+        is_taken = trash.is_in_trash(connection, TrashStore.DOCUMENTS, str(shared_location))
         if abs(move_id - int(first_move_id)) < SHARED_MOVES_MAX and not is_taken:
             location = shared_location
-    context.record_trash(connection, "documents", str(location), size_bytes)
+    context.record_trash(connection, TrashStore.DOCUMENTS, str(location), size_bytes)
     return {side.value: location.collection}
 
 

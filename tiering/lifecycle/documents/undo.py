@@ -28,9 +28,10 @@ from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.text import plural
+from tiering.model.versions import Cause, Change
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet
-from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
 from tiering.stores.ledger.trash import remove_from_trash
@@ -58,7 +59,7 @@ class DocumentUndo:
         place = collections.trash_collection(context)
         if place.documents.exists(place.collection):
             side = Side.HOT if context.record.transition is Transition.EXPIRE else Side.WARM
-            context.record_trash(connection, "documents", trash.trash_location(place, side))
+            context.record_trash(connection, TrashStore.DOCUMENTS, trash.trash_location(place, side))
 
     def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
         """Refuse an undo that would lose documents or their fields.
@@ -128,7 +129,7 @@ class DocumentUndo:
         """
         if plan.tier in (Tier.HOT, Tier.EXPIRED):
             location = trash.trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
-            context.record_trash(connection, "documents", location, plan.present.size_bytes)
+            context.record_trash(connection, TrashStore.DOCUMENTS, location, plan.present.size_bytes)
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Copy a time range's saved old documents back to the warm collection, except those that now belong to another
@@ -180,7 +181,10 @@ class DocumentUndo:
         """Update the recorded number of warm documents in a time range, which a cancelled merge or delete may have
         changed.
         """
-        recount_unit(connection, unit, locations.warm_collection(context.stores, context.dataset).count(unit))
+        count = locations.warm_collection(context.stores, context.dataset).count(unit)
+        # A cancelled correction may already have removed warm documents.
+        change = context.record.change if context.record.is_correction else Change(Cause.RECOUNT)
+        recount_unit(connection, unit, count, change)
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do nothing. Unlike a table's columns, a collection's columns come from the policy file and need no lookup."""

@@ -17,7 +17,7 @@ from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_location import DocumentLocation
 from tiering.model.text import plural
 from tiering.policy.spans import merge_ranges, unit_bounds
-from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, TrashStore, UnitRecord
 from tiering.stores.opening import Stores
 
 
@@ -26,7 +26,7 @@ def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFin
     # A move is open, then committed, then only a unit, so reading in this order misses none.
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
     records = stores.ledger.units(dataset.name, fingerprints=False)
-    items = (item for item in stores.ledger.trash(dataset.name) if item.store == "documents")
+    items = (item for item in stores.ledger.trash(dataset.name) if item.store == TrashStore.DOCUMENTS)
     trash = [DocumentLocation.parse(item.location) for item in items]
     warm = locations.warm_collection(stores, dataset)
     units = [*(move.unit for move in moves), *(record.unit for record in records if record.tier is not Tier.EXPIRED)]

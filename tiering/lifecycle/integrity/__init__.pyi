@@ -2,13 +2,12 @@ from .damage import check_object as check_object
 from .damage import compare_listing as compare_listing
 from .damage import record_check as record_check
 from .marks import EVERY_STORE as EVERY_STORE
-from .marks import abandoned_mark as abandoned_mark
 from .marks import advance_marks as advance_marks
 from .marks import declare_divergence as declare_divergence
 from .marks import declare_in_bucket as declare_in_bucket
 from .marks import find_divergences as find_divergences
 from .marks import guard_move as guard_move
-from .marks import newest_mark_number as newest_mark_number
+from .marks import read_newest_marks as read_newest_marks
 from .marks import record_divergences as record_divergences
 from .marks import require_reconciled as require_reconciled
 from .marks import require_reconciled_read as require_reconciled_read

@@ -19,12 +19,14 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.integrity import anchors
 from tiering.lifecycle.plan import marks
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO
 from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
+from tiering.lifecycle.stores.version_copies import write_version_copies
 from tiering.model import Dataset
 from tiering.model.buckets import is_directory
 from tiering.model.kinds import select_by_kind
@@ -33,6 +35,7 @@ from tiering.stores.hints import MOVED_LAKE_HINT
 from tiering.stores.ledger import marks as mark_ledger
 from tiering.stores.ledger.installation import sample_lake_file
 from tiering.stores.ledger.units import append_audit
+from tiering.stores.ledger.versions import mark_copied
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
 
@@ -201,13 +204,13 @@ def declare_in_bucket(objects: Bucket, reason: str) -> None:
     LakeHolder(objects).declare(secrets.token_hex(16), reason)
 
 
-def abandoned_mark(stores: Stores, store: str) -> Mark | None:
-    """Return the newest restore detection marker in `store` that the metadata database does not know, or None.
-
-    Such a marker means that the metadata database was restored to an earlier time.
-    """
-    check = _MarkCheck(stores, {store}, only={store})
-    return max((mark for mark in check.marks if mark.token not in check.known), default=None)
+def read_newest_marks(stores: Stores) -> dict[str, Mark]:
+    """Read the whole newest marker of each database and bucket that has one."""
+    check = _MarkCheck(stores, is_thorough=True)
+    newest = {name: max(held_marks.marks) for name, held_marks in check.held.items() if held_marks.marks}
+    if LAKE in newest:
+        newest[LAKE] = LakeHolder(stores.objects).read_full_mark(newest[LAKE])
+    return newest
 
 
 def newest_mark_number(stores: Stores, store: str) -> int:
@@ -217,7 +220,21 @@ def newest_mark_number(stores: Stores, store: str) -> int:
 
 def skip_used_ids(stores: Stores) -> None:
     """Advance the metadata tables' sequences past the IDs issued before a restore, so that no object name is reused."""
-    _MarkCheck(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
+    check = _MarkCheck(stores, EVERY_STORE, is_thorough=True)
+    check.skip_used_ids()
+    # No other store gets this mark. It makes the versions that are written from now on sort after all earlier ones.
+    check.new_mark()
+
+
+def copy_all_versions(stores: Stores) -> None:
+    """Write the whole history of time ranges to the bucket again, so that the earlier copies are no longer needed.
+
+    Raises:
+        NotReconciled: The earlier copies may have versions that the ledger has lost.
+    """
+    check = _MarkCheck(stores, {LAKE}).require_owner("sweep")
+    check.require_no_divergence("sweep")
+    check.advance(copies_everything=True)
 
 
 def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | None = None) -> None:
@@ -237,7 +254,10 @@ def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | Non
     check.skip_used_ids()
 
     abandoned = anchors.find_abandoned(stores, went_back=marks.ledger_may_be_restored(check.found))
-    mark = check.new_mark()
+    # A restored bucket may lack versions that the ledger has recorded as copied.
+    is_lake_behind = any((found.store, found.kind) == (LAKE, DivergenceKind.BEHIND) for found in check.found)
+    mark, uncopied = check.new_mark(copies_everything=is_lake_behind)
+    write_version_copies(stores.objects, mark, uncopied)
     for holder in check.holders.values():
         holder.write(mark, None)
 
@@ -245,6 +265,7 @@ def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | Non
     with stores.warm.transaction("settle", "the high-water marks") as connection:
         mark_ledger.confirm_mark(connection, check.holders, mark.number)
         mark_ledger.mark_settled(connection, mark.number)
+        mark_copied(connection, [version["number"] for version in uncopied])
         if check.found or abandoned:
             anchors.accept_abandoned(connection, actor, [divergence.text for divergence in check.found], abandoned)
         if summary is not None:
@@ -393,25 +414,30 @@ class _MarkCheck:
         if self.record_divergences():
             raise marks.divergence_error(operation, "refused", self.found)
 
-    def new_mark(self) -> Mark:
-        """Create the next restore detection marker in the metadata database, and return it."""
+    def new_mark(self, *, copies_everything: bool = False) -> tuple[Mark, list[dict[str, Any]]]:
+        """Create the next restore detection marker in the metadata database. Return it, and the versions to copy."""
         dataset_names = (dataset.name for dataset in self.stores.policies.datasets)
-        return mark_ledger.add_mark(self.stores.warm, secrets.token_hex(16), dataset_names)
+        token = secrets.token_hex(16)
+        return mark_ledger.add_mark(self.stores.warm, token, dataset_names, copies_everything=copies_everything)
 
-    def advance(self) -> Mark:
+    def advance(self, *, copies_everything: bool = False) -> Mark:
         """Create a new restore detection marker, write it to each reachable database and bucket, and record which ones
         have it.
         """
         # A crash is safe at any point: no store gets a mark that the ledger lacks, and the ledger confirms no mark that
         # a store lacks.
-        mark = self.new_mark()
+        mark, uncopied = self.new_mark(copies_everything=copies_everything)
         written_stores = []
         for name, holder in self.holders.items():
             with self._tolerate_unreachable(name):
+                if isinstance(holder, LakeHolder):
+                    write_version_copies(holder.objects, mark, uncopied)
                 holder.write(mark, self.state.confirmed.get(name, 0))
                 written_stores.append(name)
         with self.stores.warm.transaction("confirm", "a high-water mark") as connection:
             mark_ledger.confirm_mark(connection, written_stores, mark.number)
+            if uncopied and LAKE in written_stores:
+                mark_copied(connection, [version["number"] for version in uncopied])
         return mark
 
     def skip_used_ids(self) -> None:

@@ -89,7 +89,7 @@ class LakeObjectArchival(TransitionEffects):
         with context.commit() as connection:
             if target_class is UNREADABLE_CLASS and not is_deep_archived(unit):
                 change_files(connection, stores.lake, name, remove=[unit.location])
-            stores.ledger.put_unit(connection, replace(unit, storage_class=target_class))
+            context.put_unit(connection, replace(unit, storage_class=target_class))
             put_objects(connection, [build_object_record(stores, unit, details.etag, target_class)])
             context.audit(
                 connection, "archive", object=unit.location, storage_class=target_class, before=details.class_before

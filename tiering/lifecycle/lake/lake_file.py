@@ -37,13 +37,14 @@ from tiering.lifecycle.move_context import (
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import time_axis
+from tiering.model.versions import Change
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.policy.traits import dataset_traits
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.key_ranges import put_key_ranges
 from tiering.stores.ledger.move_details import DetailsRecord, LakeFileDetails, MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -336,14 +337,21 @@ def publish_object(context: MoveContext, connection: Connection, replaces: UnitR
     if context.dataset.lock and context.dataset.storage:
         stat = context.stores.objects.stat(context.stores.key(receipt.location))
         receipt = replace(receipt, storage_class=nearest_class(stat.storage_class))
-    swap_cold(context.stores, connection, context.dataset, [replaces] if replaces else [], [receipt])
+    swap_cold(
+        context.stores, connection, context.dataset, [replaces] if replaces else [], [receipt], context.record.change
+    )
     if replaces is not None:
-        context.record_trash(connection, "lake", replaces.location, replaces.size_bytes)
+        context.record_trash(connection, TrashStore.LAKE, replaces.location, replaces.size_bytes)
     return context.advance(connection, State.COMMITTED)
 
 
 def swap_cold(
-    stores: Stores, connection: Connection, dataset: Dataset, old_copy: Sequence[UnitRecord], new: Sequence[UnitRecord]
+    stores: Stores,
+    connection: Connection,
+    dataset: Dataset,
+    old_copy: Sequence[UnitRecord],
+    new: Sequence[UnitRecord],
+    change: Change,
 ) -> None:
     """Replace the Parquet files `old_copy` with `new` in the Iceberg table, and record the new files in Tiering's
     metadata.
@@ -354,7 +362,7 @@ def swap_cold(
     removed = [record.location for record in old_copy if record.storage_class is not StorageClass.DEEP_ARCHIVE]
     change_files(connection, stores.lake, dataset.name, add=added, remove=removed)
     for record in new:
-        stores.ledger.put_unit(connection, record)
+        stores.ledger.put_unit(connection, record, change)
         if dataset.form is Form.TABLE:
             put_key_ranges(connection, record, measure_key_ranges(stores, dataset, record))
 
@@ -365,7 +373,7 @@ def withdraw_object(context: MoveContext, connection: Connection, old_copy: Unit
     """
     if old_copy.storage_class is not StorageClass.DEEP_ARCHIVE:
         change_files(connection, context.stores.lake, context.dataset.name, remove=[old_copy.location])
-    context.record_trash(connection, "lake", old_copy.location, old_copy.size_bytes)
+    context.record_trash(connection, TrashStore.LAKE, old_copy.location, old_copy.size_bytes)
 
 
 @contextmanager

@@ -52,7 +52,8 @@ from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import table_evidence, takeover
 from tiering.stores.ledger.columns import known_columns, put_columns
-from tiering.stores.ledger.records import OPEN_STATES, Remedy, UnitRecord
+from tiering.stores.ledger.move_details import Remedy
+from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores

@@ -25,6 +25,7 @@ from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
 from tiering.model.text import format_time
 from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ExpiryDetails
@@ -160,7 +161,7 @@ def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str
         # A unit that never left the hot database is recorded as expired, so that its rows expire as late rows.
         if record is None:
             record = UnitRecord(unit, Tier.EXPIRED, "", False, 0, 0)
-            stores.ledger.put_unit(connection, record)
+            stores.ledger.put_unit(connection, record, Change(Cause.EXPIRE))
         unit = record.unit
         if sealed_table:
             unit = replace(unit, generation=unit.generation + 1)

@@ -37,6 +37,7 @@ from .in_place import is_expected_to_fit as is_expected_to_fit
 from .marks import DIVERGENCE_REMEDY as DIVERGENCE_REMEDY
 from .marks import HOT_MONGO as HOT_MONGO
 from .marks import HOT_POSTGRES as HOT_POSTGRES
+from .marks import LAKE as LAKE
 from .marks import MARKS_COLLECTION as MARKS_COLLECTION
 from .marks import NEW_LEDGER as NEW_LEDGER
 from .marks import WARM_MONGO as WARM_MONGO

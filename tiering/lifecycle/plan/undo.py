@@ -11,7 +11,8 @@ from tiering.model import Form, Tier, Transition
 from tiering.model.buckets import is_object_url
 from tiering.model.document_location import DocumentLocation, without_range
 from tiering.model.trash_name import SHORT_TAG
-from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord, UnitRecord
+from tiering.model.versions import Cause, Place, Version
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
 
 
 class TrashRole(Enum):
@@ -96,13 +97,13 @@ def has_updated_rows(location: str) -> bool:
 
 def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     """Determine from its name and location what an old copy that a move left behind contains."""
-    if item.store in ("lake", "files"):
+    if item.store in (TrashStore.LAKE, TrashStore.FILES):
         return TrashRole.COPY
     if has_deleted_rows(item.location) or has_updated_rows(item.location):
         return TrashRole.OTHER
-    if item.store == "hot" or item.is_in_hot_mongo:
+    if item.store == TrashStore.HOT or item.is_in_hot_mongo:
         return TrashRole.COPY if move.kind is MoveKind.HOT_TO_COLD else TrashRole.LATE
-    if item.store == "warm":
+    if item.store == TrashStore.WARM:
         purpose = item.location.rpartition("_")[2]
         return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(purpose, TrashRole.COPY)
     # What remains is in warm MongoDB. A location without a time range is a collection of replaced versions.
@@ -114,7 +115,11 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
 
 
 def plan_undo(
-    form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
+    form: Form,
+    record: UnitRecord,
+    moves: Sequence[MoveRecord],
+    trash: Sequence[TrashRecord],
+    versions: Sequence[Version] = (),
 ) -> UndoPlan | None:
     """Plan the undo of a time range's last move or, if the range has expired, of all its expiries.
 
@@ -128,9 +133,10 @@ def plan_undo(
         record: Where the time range is stored now.
         moves: All moves of the time range.
         trash: The range's saved old copies that can still be used.
+        versions: The range's recorded history, oldest first.
     """
     plan = UndoPlan(record)
-    for move in _move_history(record, moves):
+    for move in _move_history(record, moves, versions):
         by_role = _trash_by_role(move, trash)
         if record.tier is Tier.EXPIRED and move.transition is not Transition.EXPIRE:
             break
@@ -171,14 +177,18 @@ def _plan_merge_undo(form: Form, plan: UndoPlan, by_role: dict[TrashRole, list[T
 
 
 def plan_rescue(
-    form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
+    form: Form,
+    record: UnitRecord,
+    moves: Sequence[MoveRecord],
+    trash: Sequence[TrashRecord],
+    versions: Sequence[Version] = (),
 ) -> UndoPlan | None:
     """Plan how to recover a time range whose data is missing, from the newest complete old copy that was kept for undo.
 
     Rows that later moves merged are included if they are still saved. Return None if there is no complete copy.
     """
     plan = UndoPlan(record, is_missing=True)
-    for move in _move_history(record, moves):
+    for move in _move_history(record, moves, versions):
         if move.transition is Transition.EXPIRE:
             break
         by_role = _trash_by_role(move, trash)
@@ -201,10 +211,38 @@ def _superseded_tier(move: MoveRecord) -> Tier | None:
     return move.details.superseded.tier if move.details.superseded else None
 
 
-def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-    """List the committed moves that produced a time range's current copy, newest first. Empty if a repair replaced the
-    copy.
+def _move_history(record: UnitRecord, moves: Sequence[MoveRecord], versions: Sequence[Version]) -> list[MoveRecord]:
+    """List the committed moves that produced a time range's current copy, newest first.
+
+    The list ends where a reconciliation replaced the copy, because the trash of earlier moves does not lead back from
+    there.
     """
+    moves_by_id = {move.move_id: move for move in moves}
+    history: dict[int, MoveRecord] = {}
+    for version in reversed(versions):
+        if version.cause is Cause.BASELINE:
+            break
+        is_replaced = version.cause in (Cause.REPLACE, Cause.LOSS) and not version.undone_move_ids
+        if is_replaced or (version.place in (Place.HOT, Place.EMPTY) and version.cause is not Cause.UNDO_DELETE):
+            return list(history.values())
+        move = moves_by_id.get(version.move_id)
+        if move and _is_in_effect(move) and version.cause is not Cause.UNDO_DELETE:
+            history[move.move_id] = move
+            if move.transition is Transition.HOT_TO_WARM:
+                return list(history.values())
+    if not history:
+        return _unrecorded_history(record, moves)
+    earlier_moves = [move for move in moves if move.move_id < min(history)]
+    return [*history.values(), *_unrecorded_history(None, earlier_moves)]
+
+
+def _is_in_effect(move: MoveRecord) -> bool:
+    is_hot_only = move.is_correction and move.details.superseded is None
+    return not (move.details.undone_generation or is_hot_only or move.state in OPEN_STATES)
+
+
+def _unrecorded_history(record: UnitRecord | None, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
+    """Like `_move_history`, for the moves of releases before 0.9.0. `record` is None if later moves explain it."""
     history: list[MoveRecord] = []
     generations = set()
     for move in sorted(moves, key=lambda move: -move.move_id):
@@ -212,13 +250,13 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveR
             generations.add(generation)
             if move.kind is MoveKind.HOT_TO_COLD:
                 break
-        elif move.is_correction and move.details.superseded is None:
-            continue  # it changed only the hot tier
-        elif move.state not in OPEN_STATES:
+        elif _is_in_effect(move):
             history.append(move)
             if move.transition is Transition.HOT_TO_WARM:
                 break
 
+    if record is None:
+        return history
     # If the last move or undo does not explain the unit's generation and tier, a reconciliation or another repair has
     # replaced the copy, and the trash of these moves does not lead back from it.
     if not history or record.unit.generation not in {history[0].unit.generation, *generations}:
@@ -249,4 +287,4 @@ def _has_all_late_rows(form: Form, move: MoveRecord, by_role: dict[TrashRole, li
 
 
 def _with_returning_copy(plan: UndoPlan, copy: TrashRecord) -> UndoPlan:
-    return replace(plan, copy=copy, tier=Tier.COLD if copy.store == "lake" else Tier.WARM)
+    return replace(plan, copy=copy, tier=Tier.COLD if copy.store == TrashStore.LAKE else Tier.WARM)

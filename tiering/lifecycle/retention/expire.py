@@ -27,7 +27,7 @@ from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import DetailsRecord, DocumentDetails, ExpiryDetails, MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.takeover import take_leases
 from tiering.stores.ledger.units import lock_move, read_unit
 from tiering.stores.ledger.validations import forget_results
@@ -82,7 +82,7 @@ class UnitExpiry(TransitionEffects):
             self._read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
         details = superseding_details(unit) | self._retire_copies(context, connection, unit)
         expired_record = UnitRecord(context.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
-        context.stores.ledger.put_unit(connection, expired_record)
+        context.put_unit(connection, expired_record)
         forget_results(connection, context.unit)
         context.audit(
             connection, "expire", rows=unit.row_count, bytes=unit.size_bytes, location=unit.location, sha256=unit.sha256
@@ -150,11 +150,13 @@ class DocumentExpiry(UnitExpiry):
             # Also for a cold unit: documents that changed during its export may still be in the warm collection.
             warm = collections.warm_collection_of(context)
             context.record_trash(
-                connection, "documents", trash_location(warm, Side.WARM, context.unit), unit.size_bytes
+                connection, TrashStore.DOCUMENTS, trash_location(warm, Side.WARM, context.unit), unit.size_bytes
             )
         else:
             trash = collections.trash_collection(context)
-            context.record_trash(connection, "documents", trash_location(trash, Side.HOT), context.record.bytes_before)
+            context.record_trash(
+                connection, TrashStore.DOCUMENTS, trash_location(trash, Side.HOT), context.record.bytes_before
+            )
         return DocumentDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
 
 
@@ -218,6 +220,6 @@ def _retire_object(context: MoveContext, connection: Connection, unit: UnitRecor
 
 def _retire_late_rows(context: MoveContext, connection: Connection) -> None:
     trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
-    context.record_trash(connection, "hot", trash, context.record.bytes_before)
+    context.record_trash(connection, TrashStore.HOT, trash, context.record.bytes_before)
     if context.stores.is_one_database:
         hot_to_warm.trash_sealed_table(connection, context.dataset.name, context.record.source, trash)

@@ -19,6 +19,7 @@ from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.operations.declarations import Operation
 from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.space.reclaim import require_no_running_move, vacuum_tables
+from tiering.lifecycle.stores.version_copies import list_version_copies
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.run import SweepResult, SweepRun
@@ -26,9 +27,13 @@ from tiering.model import Dataset
 from tiering.stores.ledger.trash import close_moves, server_time
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.validations import prune_results
+from tiering.stores.ledger.versions import prune_versions
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
+
+VERSION_OBJECTS_MAX = 200
+"""How many objects with the history of time ranges the bucket may have before the sweep combines them."""
 
 Job = Callable[[], list[SweepResult]]
 
@@ -112,9 +117,11 @@ def _sweep_stores(
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
             prune_results(connection, RESULTS_MAX)
+            prune_versions(connection)
         anchor_head(stores, now)
-        # Outdated marks only take up space, and the next sweep tries again.
+        # Outdated marks and versions only take up space, and the next sweep tries again.
         with suppress(TransientError, ObjectLocked):
+            _combine_version_copies(stores)
             stores.objects.delete(marks.outdated_keys(stores))
 
     # The caller gets an exception instead of the results, so log the kept copies and the other errors.
@@ -143,6 +150,13 @@ def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], Non
     if is_known and dataset.has_rows:
         try_job(partial(sweep_lake, run, dataset, [item for item in due_items if item.store == "lake"]))
     return kept_results
+
+
+def _combine_version_copies(stores: Stores) -> None:
+    keys = list(list_version_copies(stores.objects))
+    if len(keys) > VERSION_OBJECTS_MAX:
+        marks.copy_all_versions(stores)
+        stores.objects.delete(keys)
 
 
 def _sweep_read_copies(run: SweepRun) -> list[SweepResult]:

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.model import Policies
 from tiering.model.backup import CLOCK_AHEAD_MAX, LOGICAL_SUFFIX, PGBACKREST_SUFFIX, BackupKind, StoreName
 from tiering.policy.spans import LATEST, add_span
-from tiering.stores.ledger.records import TrashRecord
+from tiering.stores.ledger.records import TrashRecord, TrashStore
 from tiering.stores.ledger.trash import read_creation_times
 from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.opening import Stores
@@ -23,7 +23,7 @@ def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool
     """Return the time until which a replaced copy must be kept, because a database restored from a backup might refer
     to it.
     """
-    if item.store != "lake":
+    if item.store != TrashStore.LAKE:
         return item.trashed_at
     own_window = policies.backup_window if has_backups else timedelta()
     restore_window_end = add_span(item.trashed_at, policies.restore_window)
@@ -50,7 +50,7 @@ def find_needed_by_backups(stores: Stores, items: Sequence[TrashRecord], now: da
     pgBackRest's backups count too, because its own retention may be longer than the policy says. So do weekly,
     monthly and yearly backups.
     """
-    objects = [item for item in items if item.store == "lake"]
+    objects = [item for item in items if item.store == TrashStore.LAKE]
     if not objects or not stores.policies.backup_window:
         return {}
     try:

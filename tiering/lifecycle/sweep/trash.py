@@ -30,7 +30,7 @@ from tiering.policy.spans import subtract_span, unit_bounds
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
-from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded
 from tiering.stores.ledger.units import read_units
 from tiering.stores.postgres import partitions
@@ -85,7 +85,7 @@ def _find_retained_items(
     """Return the old copies that must be kept beyond their undo window, such as for a backup, each with the reason."""
     policies = run.stores.policies
     retained_items = {}
-    files = [item for item in items if item.store == "lake" and item.location not in in_use]
+    files = [item for item in items if item.store == TrashStore.LAKE and item.location not in in_use]
     restorable = [item for item in files if restorable_until(policies, item) > run.now]
     has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
     for item in restorable:
@@ -131,11 +131,11 @@ def destruction_jobs(
     """
     by_collection: dict[DocumentLocation, list[TrashRecord]] = {}
     for item in due_items:
-        if run.dry_run and item.store != "lake":
+        if run.dry_run and item.store != TrashStore.LAKE:
             yield partial(_to_sweep_results, [item])
-        elif item.store in ("hot", "warm"):
+        elif item.store in (TrashStore.HOT, TrashStore.WARM):
             yield partial(_drop_table, run, item)
-        elif item.store == "files":
+        elif item.store == TrashStore.FILES:
             yield partial(_drop_files, run, dataset, item)
         elif item.is_warm_range:
             yield partial(_drop_warm_range, run, dataset, item)
@@ -159,7 +159,7 @@ def record_reclaimed(run: SweepRun, connection: Connection, items: Sequence[Tras
 
 def _drop_table(run: SweepRun, item: TrashRecord) -> list[SweepResult]:
     with run.claim_trash([item]) as (connection, claimed_items):
-        if claimed_items and item.store == "hot":
+        if claimed_items and item.store == TrashStore.HOT:
             _drop_hot_table(run, item)
         elif claimed_items and partitions.parent_table(connection, item.location):
             # The table is attached, so it is a unit's copy again and the trash record is outdated.

@@ -25,7 +25,7 @@ from tiering.lifecycle.tables.hot_to_warm import create_stage
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.move_details import CompressionDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.pieces import Piece, split_relation
@@ -108,7 +108,7 @@ class TableCompression(TransitionEffects):
             )
             # Compressing in place leaves no old table.
             if trashed_table:
-                context.record_trash(connection, "warm", trashed_table, unit.size_bytes)
+                context.record_trash(connection, TrashStore.WARM, trashed_table, unit.size_bytes)
             record = context.record
             new_record = UnitRecord(
                 context.unit,
@@ -118,7 +118,7 @@ class TableCompression(TransitionEffects):
                 row_count=record.row_count,
                 size_bytes=record.bytes_after,
             )
-            context.stores.ledger.put_unit(connection, new_record)
+            context.put_unit(connection, new_record)
             context.audit(connection, "compress", before=record.bytes_before, after=record.bytes_after)
             return context.advance(connection, State.COMMITTED, target=location)
 

@@ -20,7 +20,7 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables.detach import Columns, follow_migration
 from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import MoveRecord, TrashStore
 
 
 def prepare_export(context: MoveContext) -> Columns:
@@ -50,6 +50,6 @@ def record_export(
     context: MoveContext, connection: Connection, record: MoveRecord, trash: str, size_bytes: int
 ) -> None:
     """Record the table that keeps the rows for undo, and audit the move as one through the warm tier."""
-    context.record_trash(connection, "warm", trash, size_bytes)
+    context.record_trash(connection, TrashStore.WARM, trash, size_bytes)
     for action in ("hot-to-warm", "warm-to-cold"):
         context.audit(connection, action, rows=record.row_count, object=record.target)

@@ -20,7 +20,7 @@ from tiering.lifecycle.tables.stage import Fence, Stage
 from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.model import State, Tier, Transition
 from tiering.model.migration import ChangeKind
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.postgres.pieces import split_relation
@@ -93,7 +93,7 @@ class TableHotToWarm(CheckedTransitionEffects):
             location = context.stores.warm_tables.put(connection, context.dataset, context.unit, table)
             size = partitions.size_bytes(connection, location)
             rows = context.record.row_count
-            context.stores.ledger.put_unit(
+            context.put_unit(
                 connection,
                 UnitRecord(context.unit, Tier.WARM, location, is_compressed=False, row_count=rows, size_bytes=size),
             )
@@ -101,7 +101,7 @@ class TableHotToWarm(CheckedTransitionEffects):
             if not context.stores.is_one_database:
                 # The hot database cannot join this transaction. `retire_source` renames the table afterwards.
                 trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
-                context.record_trash(connection, "hot", trash, context.record.bytes_before)
+                context.record_trash(connection, TrashStore.HOT, trash, context.record.bytes_before)
             return context.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 

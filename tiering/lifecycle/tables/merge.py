@@ -36,9 +36,10 @@ from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.lifecycle.tables.unique_values import require_unique_values
 from tiering.model import Column, ColumnPrint, Dataset, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
+from tiering.model.versions import Change
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MergeDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, superseding_details
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
@@ -129,7 +130,7 @@ class TableMerge(CheckedTransitionEffects):
                 hot_to_warm.trash_sealed_table(connection, context.dataset.name, context.record.source, trash)
             elif context.record.merge.late_table:
                 retire_table(context, connection, context.record.merge.late_table, "late")
-            context.record_trash(connection, "hot", trash, context.record.bytes_before)
+            context.record_trash(connection, TrashStore.HOT, trash, context.record.bytes_before)
             record = _swap_unit_copy(context, connection, old_copy, stage)
             context.audit(connection, "merge", rows=context.record.row_count, tier=str(old_copy.tier))
             return context.with_record(record).advance(
@@ -171,9 +172,9 @@ def _swap_unit_copy(context: MoveContext, connection: Connection, old_copy: Unit
         context.unit, Tier.WARM, stage, is_compressed=False, row_count=context.record.row_count, size_bytes=0
     )
     trash = partitions.trash_table(context.unit, context.record.move_id, "old")
-    new = swap_warm(context.stores, connection, context.dataset, old_copy, staged, trash)
+    new = swap_warm(context.stores, connection, context.dataset, old_copy, staged, trash, context.record.change)
     if old_copy.tier is Tier.WARM:
-        context.record_trash(connection, "warm", trash, partitions.size_bytes(connection, trash))
+        context.record_trash(connection, TrashStore.WARM, trash, partitions.size_bytes(connection, trash))
     return context.advance(connection, State.COMMITTED, target=new.location, bytes_after=new.size_bytes)
 
 
@@ -188,12 +189,18 @@ def replace_unit_copy(context: MoveContext, connection: Connection, old_copy: Un
         lake_file.withdraw_object(context, connection, old_copy)
     else:
         context.trash_partition(connection, old_copy, "old")
-    takeover.forget_unit(connection, context.unit)
+    takeover.forget_unit(connection, context.unit, context.record.change)
     return context.record
 
 
 def swap_warm(
-    stores: Stores, connection: Connection, dataset: Dataset, old_copy: UnitRecord, staged: UnitRecord, trash: str
+    stores: Stores,
+    connection: Connection,
+    dataset: Dataset,
+    old_copy: UnitRecord,
+    staged: UnitRecord,
+    trash: str,
+    change: Change,
 ) -> UnitRecord:
     """Make a staging table the warm copy of a time range, and return the new metadata record.
 
@@ -204,7 +211,7 @@ def swap_warm(
         warm.take(connection, dataset, old_copy, trash)
     location = warm.put(connection, dataset, staged.unit, staged.location)
     record = replace(staged, location=location, size_bytes=warm.size_bytes(connection, dataset, location))
-    stores.ledger.put_unit(connection, record)
+    stores.ledger.put_unit(connection, record, change)
     return record
 
 
@@ -213,7 +220,7 @@ def retire_table(context: MoveContext, connection: Connection, table: str, kind:
     if partitions.relation_exists(connection, table):
         trash = partitions.trash_table(context.unit, context.record.move_id, kind)
         partitions.rename_table(connection, table, trash)
-        context.record_trash(connection, "warm", trash, partitions.size_bytes(connection, trash))
+        context.record_trash(connection, TrashStore.WARM, trash, partitions.size_bytes(connection, trash))
 
 
 def _stage_late_rows(context: MoveContext) -> str:

@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.stores.ledger import trash
+from tiering.stores.ledger.records import TrashStore
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
 from tiering.stores.parquet.file import read_parquet_batches
@@ -67,7 +68,7 @@ def unpack_saved_file(stores: Stores, connection: Connection, table: str) -> Non
     for column in columns:
         if column.field_id in enums:
             saved_files.restore_enum(connection, table, column.name, enums[column.field_id])
-    trash.set_size(connection, "warm", table, partitions.size_bytes(connection, table))
+    trash.set_size(connection, TrashStore.WARM, table, partitions.size_bytes(connection, table))
 
 
 def _has_type(connection: Connection, pg_type: str) -> bool:

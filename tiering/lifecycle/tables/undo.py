@@ -18,7 +18,7 @@ from tiering.lifecycle.tables.saved_file import unpack_saved_file
 from tiering.model import Column, Dataset, Tier, Transition, Unit
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.columns import has_dropped_column, sync_columns, tag_columns
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
@@ -89,9 +89,9 @@ class TableUndo:
 
         After a crash, a table in the hot database may still have the name that it had during the move.
         """
-        database = stores.hot if item.store == "hot" else stores.warm
+        database = stores.hot if item.store == TrashStore.HOT else stores.warm
         with database.transaction("find", item.location, read_only=True) as connection:
-            is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
+            is_sealed = item.store == TrashStore.HOT and _is_sealed(connection, move.source, item.dataset)
             return is_sealed or partitions.relation_exists(connection, item.location)
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
@@ -123,7 +123,7 @@ class TableUndo:
                 hot_to_warm.trash_sealed_table(hot, name, sealed, trash)
             # With two databases, an earlier attempt may have trashed the table without committing in the ledger.
             if partitions.relation_exists(hot, trash):
-                context.record_trash(connection, "hot", trash, context.record.bytes_before)
+                context.record_trash(connection, TrashStore.HOT, trash, context.record.bytes_before)
 
     def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
         """Copy the rows that the undone moves had merged back into the hot table, and return their number.

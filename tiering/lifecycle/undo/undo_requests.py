@@ -30,6 +30,7 @@ from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord
 from tiering.stores.ledger.survey import list_unit_moves
 from tiering.stores.ledger.units import append_audit
+from tiering.stores.ledger.versions import read_versions
 from tiering.stores.opening import Stores
 
 
@@ -81,11 +82,16 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
         return []
     with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
         move_ids = [row[0] for row in list_unit_moves(connection, dataset.name, list(trash))]
+        versions = read_versions(connection, dataset.name, list(trash))
     moves: dict[datetime, list[MoveRecord]] = defaultdict(list)
     for move in stores.ledger.read_moves(move_ids):
         moves[move.unit.begin].append(move)
     records = [r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.unit.begin in trash]
-    plans = [plan for r in records if (plan := plan_undo(dataset.form, r, moves[r.unit.begin], trash[r.unit.begin]))]
+    plans = []
+    for record in records:
+        start = record.unit.begin
+        if plan := plan_undo(dataset.form, record, moves[start], trash[start], versions[start]):
+            plans.append(plan)
     if dataset.append_only:  # the older copy has the rows that were given back too, and no key would hide them
         plans = [plan for plan in plans if not plan.passes_delete]
     if not plans:

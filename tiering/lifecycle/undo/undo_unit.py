@@ -27,17 +27,19 @@ from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
 from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.undo_effects import UndoEffects
-from tiering.model import Dataset, StorageClass, Tier, Unit
+from tiering.model import Dataset, State, StorageClass, Tier, Unit
 from tiering.model.trash_name import GIVE_BACK
+from tiering.model.versions import Cause, Change, Version
 from tiering.policy.spans import add_span
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.compacted import list_compacted
 from tiering.stores.ledger.move_details import SupersededCopy
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_from_json
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord, fingerprint_from_json
 from tiering.stores.ledger.survey import list_unit_moves
 from tiering.stores.ledger.units import append_audit, read_unit
+from tiering.stores.ledger.versions import next_mark_number, read_versions
 from tiering.stores.objects.inventory import object_exists
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -76,6 +78,17 @@ def return_to_superseded(
         LeaseHeld: Another process is moving the time range.
     """
     return return_unit(stores, dataset, begin, now, actor, "its copy is missing", is_missing=True)
+
+
+def preview_rescue(
+    stores: Stores, dataset: Dataset, record: UnitRecord, versions: Sequence[Version], now: datetime
+) -> UndoPlan | None:
+    """Return what `return_to_superseded` would do for a time range, without locking or changing anything."""
+    begin = record.unit.begin
+    items = [item for item in stores.ledger.trash(dataset.name) if item.begin == begin]
+    moves = stores.ledger.moves(dataset.name, list(State), begin)
+    plan = plan_rescue(dataset.form, record, moves, _usable_trash(stores, dataset, items, moves), versions)
+    return None if plan is None or _is_rescue_outdated(stores, dataset, plan, now) else plan
 
 
 def return_unit(
@@ -118,7 +131,9 @@ def return_unit(
             if present_copy is None:
                 return None
             planner = plan_rescue if is_missing else plan_undo
-            undo_plan = planner(dataset.form, present_copy, moves, _usable_trash(stores, dataset, items, moves))
+            versions = read_versions(connection, dataset.name, [begin])[begin]
+            usable_items = _usable_trash(stores, dataset, items, moves)
+            undo_plan = planner(dataset.form, present_copy, moves, usable_items, versions)
             if not undo_plan or latest_id not in (None, undo_plan.moves[0].move_id):
                 return None
             if is_missing and _is_rescue_outdated(stores, dataset, undo_plan, now):
@@ -139,7 +154,7 @@ def _is_rescue_outdated(stores: Stores, dataset: Dataset, plan: UndoPlan, now: d
     """Return whether a recovery would go back to a Parquet file past its undo window, and so lose later merges or
     deletes.
     """
-    if plan.copy is None or plan.copy.store != "lake":
+    if plan.copy is None or plan.copy.store != TrashStore.LAKE:
         return False
     if add_span(plan.copy.trashed_at, stores.policies.undo_window) > now:
         return False
@@ -153,9 +168,9 @@ def _usable_trash(
     by_id = {move.move_id: move for move in moves if not move.details.undone_generation}
 
     def trash_exists(item: TrashRecord, move: MoveRecord) -> bool:
-        if item.store == "lake":
+        if item.store == TrashStore.LAKE:
             return _trashed_object_record(stores, item, moves, move.unit) is not None
-        return item.store == "files" or kind_of(dataset).undo.trash_exists(stores, dataset, item, move)
+        return item.store == TrashStore.FILES or kind_of(dataset).undo.trash_exists(stores, dataset, item, move)
 
     return [item for item in items if item.move_id in by_id and trash_exists(item, by_id[item.move_id])]
 
@@ -224,17 +239,19 @@ class _UnitUndo:
         latest_unit = max([plan.present.unit, *(move.unit for move in open_moves)])
         unit = replace(latest_unit, generation=latest_unit.generation + 1)
         if effects:
-            record, late_count = self._undo_rows(effects, unit, moves, items, open_moves)
+            record, late_count, hot_mark = self._undo_rows(effects, unit, moves, items, open_moves)
             rows = record.row_count if record else 0
         else:
             record = self._undo_files(unit)
             rows = plan.move.row_count
             late_count = 0
+            hot_mark = 0
 
+        change = self._describe_change(hot_mark)
         if record:
-            context.stores.ledger.put_unit(connection, record)
+            context.stores.ledger.put_unit(connection, record, change)
         else:
-            takeover.forget_unit(connection, unit)
+            takeover.forget_unit(connection, unit, change)
         undone_ids = [move.move_id for move in (*open_moves, *plan.moves)]
         takeover.mark_undone(connection, undone_ids, unit.generation)
         plan = replace(plan, tier=record.tier if record else Tier.HOT)
@@ -244,6 +261,17 @@ class _UnitUndo:
             details["revived_deletes"] = revived_deletes
         append_audit(connection, context.owner, "undo", unit.dataset, unit.begin, details)
         return UndoResult(plan, rows, late_count)
+
+    def _describe_change(self, hot_mark: int) -> Change:
+        plan = self.plan
+        # A rescue that passes a correction, or lacks merged rows, does not return to a state that ever existed.
+        is_earlier_state = not plan.is_missing or not (plan.passes_delete or plan.lacks_late)
+        return Change(
+            Cause.UNDO if is_earlier_state else Cause.REPLACE,
+            hot_mark=hot_mark,
+            undone_move_ids=tuple(move.move_id for move in plan.moves),
+            returned_move_ids=tuple(item.move_id for item in plan.late),
+        )
 
     def _undo_files(self, unit: Unit) -> UnitRecord | None:
         """Undo the expiry of a time range of files, which have not been deleted yet, and return its new metadata
@@ -274,14 +302,14 @@ class _UnitUndo:
         moves: Sequence[MoveRecord],
         items: Sequence[TrashRecord],
         open_moves: Sequence[MoveRecord],
-    ) -> tuple[UnitRecord | None, int]:
+    ) -> tuple[UnitRecord | None, int, int]:
         """Undo the moves of one time range of a table or a MongoDB collection.
 
         The hot tier is changed first, because queries lock it first.
 
         Returns:
-            The time range's new record, or None if it is hot again, and the number of merged rows that were put back
-            into the hot tier.
+            The time range's new record, or None if it is hot again. The number of merged rows that were put back into
+            the hot tier. The first high-water mark at which a separate hot database has those rows, or else 0.
         """
         context = self.context
         connection = self.connection
@@ -296,8 +324,9 @@ class _UnitUndo:
         for move in open_moves:
             effects.cancel(context.with_record(move), connection)
         late_count = effects.give_back(context, connection, plan)
+        hot_mark = 0
         if (plan.late or open_moves) and marks.stores_of(context.stores, context.dataset):
-            self._announce_restored_rows(late_count)
+            hot_mark = self._announce_restored_rows(late_count)
 
         if plan.present.tier is Tier.COLD:
             kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, unit.begin)
@@ -310,19 +339,22 @@ class _UnitUndo:
             record = UnitRecord(unit, Tier.EXPIRED, "", is_compressed=False, row_count=0, size_bytes=0)
         self._switch_objects(cold_copy)
         effects.finish(context, connection, plan, cold_copy, items)
-        return record, late_count
+        return record, late_count, hot_mark
 
-    def _announce_restored_rows(self, late_count: int) -> None:
+    def _announce_restored_rows(self, late_count: int) -> int:
         """Record that rows are back in the hot tier, in a separate transaction that commits at once.
 
         The audit entry makes running queries restart. The restore detection markers are advanced, so that a later
-        restore of the hot database, which would lose these rows, is noticed.
+        restore of the hot database, which would lose these rows, is noticed. Return the number of the first marker
+        that shows the rows to be there.
         """
         stores = self.context.stores
         unit = self.plan.present.unit
         with stores.warm.transaction("undo", unit.name) as connection:
             append_audit(connection, self.context.owner, GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count})
-        marks.advance_marks(stores, marks.stores_of(stores, self.context.dataset))
+        mark = marks.advance_marks(stores, marks.stores_of(stores, self.context.dataset))
+        # A reconciliation writes its marker only at its end.
+        return mark.number if mark else next_mark_number(self.connection)
 
     def _verified_object(self, unit: Unit, moves: Sequence[MoveRecord]) -> UnitRecord:
         """Verify the hash of the old Parquet file that the undo restores, and return the file's metadata record.
@@ -354,7 +386,7 @@ class _UnitUndo:
             trash.remove_from_trash(self.connection, [self.plan.copy])
         is_cold = present_copy.tier is Tier.COLD
         if is_cold and object_exists(stores.objects, stores.key(present_copy.location)):
-            self.context.record_trash(self.connection, "lake", present_copy.location, present_copy.size_bytes)
+            self.context.record_trash(self.connection, TrashStore.LAKE, present_copy.location, present_copy.size_bytes)
         remove = [present_copy.location] if is_cold and not is_deep_archived(present_copy) else []
         add = [restored_copy] if restored_copy and not is_deep_archived(restored_copy) else []
         # After a restore or failover, the Iceberg table need not match the ledger, and its metadata may be missing.

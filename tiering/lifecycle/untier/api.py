@@ -54,6 +54,7 @@ from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.kinds import select_by_kind
 from tiering.model.trash_name import GIVE_BACK
 from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.versions import Cause, Change
 from tiering.policy.obstacles import reject_blocking
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.advisory_locks import Lock
@@ -381,6 +382,7 @@ def _commit_recall(
         with stores.warm.transaction("untier", unit.name) if needs else nullcontext(connection) as audit_connection:
             append_audit(audit_connection, actor, GIVE_BACK, dataset.name, unit.begin, {"rows": old_copy.row_count})
         # The mark reveals a restore of the hot store that loses the rows, before the sweep destroys the old copy.
+        hot_mark = 0
         if needs:
             if (mark := marks.advance_marks(stores, needs)) is None:
                 raise errors.CommitConflict(
@@ -390,10 +392,11 @@ def _commit_recall(
                     "Run `tiering reconcile` to make them consistent again.",
                 )
             context.advance(connection, context.record.state, details=UntierDetails(mark_number=mark.number))
+            hot_mark = mark.number
 
         kind_of(dataset).read_copies.forget(stores, connection, dataset, unit.begin)
         _effects_of(dataset).retire_warm_copy(context, connection, old_copy)
         takeover.mark_moves_undone(connection, unit)
-        takeover.forget_unit(connection, unit)
+        takeover.forget_unit(connection, unit, Change(Cause.UNTIER, move.move_id, hot_mark=hot_mark))
         forget_results(connection, unit)
         context.audit(connection, "untier", rows=old_copy.row_count, tier=old_copy.tier, location=old_copy.location)

@@ -43,7 +43,7 @@ from tiering.policy.spans import overlaps_any
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.bson.text import format_id
 from tiering.stores.ledger.kept_ranges import kept_ranges
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 from tiering.stores.mongo.ttl import count_expired, list_ttl_indexes
 from tiering.stores.opening import Stores
@@ -220,5 +220,7 @@ def trash_warm_range(context: MoveContext, connection: Connection) -> None:
     Queries ignore those documents while the time range is hot.
     """
     context.record_trash(
-        connection, "documents", trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
+        connection,
+        TrashStore.DOCUMENTS,
+        trash_location(collections.warm_collection_of(context), Side.WARM, context.unit),
     )

@@ -38,7 +38,7 @@ from tiering.lifecycle.untier.effects import (
 )
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
+from tiering.stores.ledger.records import UNUSUAL_KEEP, TrashStore, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
@@ -297,7 +297,7 @@ def change_waiting_rows(
         yield ledger, waiting
         for name, trash in waiting.trash_tables.items():
             size_bytes = partitions.size_bytes(hot, trash)
-            put_in_trash(ledger, replace(unit, dataset=name), "hot", trash, size_bytes, now, UNUSUAL_KEEP)
+            put_in_trash(ledger, replace(unit, dataset=name), TrashStore.HOT, trash, size_bytes, now, UNUSUAL_KEEP)
         changed_names = sorted(waiting.removed_counts + waiting.changed_counts)
         for name in changed_names:
             counts = {"removed": waiting.removed_counts[name], "changed": waiting.changed_counts[name]}

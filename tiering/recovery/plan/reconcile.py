@@ -1,4 +1,4 @@
-"""Identify the files and tables found after a restore, and choose which Parquet file holds the current data.
+"""Identify the files and tables found after a restore.
 
 Tiering moves rows in time ranges, which the code calls units. `tiering reconcile` uses these functions to work out
 which time range an S3 key or a table name belongs to, and which file of a time range is the newest.
@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 
 from tiering.model import Dataset, StorageClass, Unit
 from tiering.model.trash_name import SHORT_TAG, read_short_tag
+from tiering.model.versions import INTAKES, Cause, Version
 from tiering.policy.spans import due_time, unit_bounds
 
 _SLUG = r"(\d{8}(?:t\d\d)?)"
@@ -83,34 +84,20 @@ def _parse_unit(dataset: Dataset, slug: str, generation: int) -> Unit | None:
     return Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1], generation)
 
 
-def successor_objects(objects: Iterable[LakeObject], unit: Unit | None, current: LakeObject | None) -> list[LakeObject]:
-    """List the Parquet files of a time range that are newer than the version in Tiering's metadata, newest first.
-
-    Only files that the metadata has no record of are considered.
-
-    Args:
-        objects: All Parquet files of the time range.
-        unit: The time range and its version number as the metadata records them, or None if it has no record.
-        current: The file that the metadata points to, if the rows are on S3 and that file exists.
-    """
-    candidates = [
-        file for file in objects if file.is_unknown and (unit is None or file.unit.generation >= unit.generation)
-    ]
-    return latest_first(file for file in candidates if current is None or file.rank > current.rank)
-
-
 def latest_first(objects: Iterable[LakeObject]) -> list[LakeObject]:
     """Sort the Parquet files of one time range from the newest version to the oldest."""
     return sorted(objects, key=lambda file: file.rank, reverse=True)
 
 
-def last_rewrite(rewrites: Mapping[str, str | None], key: str) -> str:
-    """Return the S3 key that a Parquet file has after all the erasures of personal data that rewrote it."""
-    for _ in rewrites:  # bounded, in case the records form a cycle
-        if not (next_key := rewrites.get(key)):
-            break
-        key = next_key
-    return key
+def find_saving_move(versions: Iterable[Version], first_move_id: int, *, is_hot: bool) -> int:
+    """Return the ID of the move that saved a time range's documents in a collection which the ledger does not know.
+
+    Moves of several time ranges share such a collection. It is named after the first of them, `first_move_id`, which
+    is also the result if no version matches. `is_hot` says whether the documents came from the hot collection.
+    """
+    causes = INTAKES if is_hot else {Cause.STORE, Cause.APPEND, Cause.MERGE}
+    move_ids = [version.move_id for version in versions if version.cause in causes]
+    return min((move_id for move_id in move_ids if move_id >= first_move_id), default=first_move_id)
 
 
 def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str | None:

@@ -32,6 +32,9 @@ from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
+from tiering.recovery.reconcile.history import read_outside_history
+from tiering.recovery.reconcile.steps import record_outcomes
+from tiering.recovery.reconcile.survey import RangeSurvey
 from tiering.recovery.reconcile.tables import TableReconcileRun
 from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.objects import relocate_lake
@@ -183,16 +186,22 @@ def _repair_datasets(
             return repairs, losses
 
     datasets = _moving_datasets(stores)
+    outside = read_outside_history(stores, divergences)
     for number, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
         run = _run_class_of(dataset)(stores, dataset, now, actor, divergences, dry_run, accept_loss, repairs, losses)
         objects = lake.DatasetObjects(run)
+        survey = RangeSurvey(run, objects, outside)
+        # A range gets a substitute only if no intact copy of its own file is found.
+        lost_records = [record for record in run.units.values() if objects.is_missing(record)]
+        objects.restore_missing([record for record in lost_records if survey.plan(record.unit.begin).needs_own_file])
         # Each step needs the one before it. The repaired units decide which objects are unused and what the Iceberg
         # table lists, and a repeated delete commits to that table.
-        run.repair(objects)
+        plans = run.repair(survey)
         objects.finish()
         iceberg.repair_table(run, objects)
         deletes.repeat_revived_deletes(run)
+        record_outcomes(survey, plans)
         progress(dataset.name, number, len(datasets))
     return repairs, losses
 

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import IO
 
 from psycopg2.extensions import connection as Connection
@@ -38,15 +38,18 @@ from tiering.model import Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
+from tiering.model.versions import Cause, Change, Place, RangeHistory
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_bounds
-from tiering.recovery.plan.reconcile import LakeObject
-from tiering.recovery.reconcile import missing, reopened, untiered
-from tiering.recovery.reconcile.lake import DatasetObjects
-from tiering.recovery.reconcile.run import ReconcileRun
+from tiering.recovery.plan.range_facts import Doubt, RangePlan, Step
+from tiering.recovery.plan.reconcile import LakeObject, find_saving_move
+from tiering.recovery.reconcile import missing, reopened, steps
+from tiering.recovery.reconcile.run import ReconcileRun, SavedRows
+from tiering.recovery.reconcile.survey import RangeSurvey
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.read_copies import list_copies
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.reconciliation import read_trash_move_ids
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
 from tiering.stores.ledger.trash import forget_trash
 from tiering.stores.mongo.move_journal import forget_entries
@@ -59,6 +62,7 @@ class TrashedDocuments:
 
     Attributes:
         move_id: The ID of the first move that wrote to that collection.
+        owner_id: The ID of the move that saved these documents, or 0 while that is unknown.
         origin: The tier from which the move took the documents, or None for old versions that the move replaced.
     """
 
@@ -68,6 +72,7 @@ class TrashedDocuments:
     origin: Side | None
     location: str
     is_unknown: bool
+    owner_id: int
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -85,47 +90,85 @@ class DocumentReconcileRun(ReconcileRun):
 
     hot_store = HOT_MONGO
 
+    @property
+    def warm_store(self) -> str:
+        """The store whose mark the warm documents follow. One database for both tiers has only the hot mark."""
+        hot_url, warm_url = (tier.url for tier in (self.stores.hot_documents, self.stores.warm_documents))
+        return HOT_MONGO if hot_url == warm_url else WARM_MONGO
+
     @staticmethod
     def exists(stores: Stores, dataset: Dataset) -> bool:
         """Return whether MongoDB is configured."""
         return stores.hot_documents.is_configured
 
-    def repair(self, objects: DatasetObjects) -> None:
-        """Recover each time range's documents from old copies and from S3, and correct Tiering's metadata to match."""
-        # The repairs recognize collections by their names, so none of those may belong to the application.
-        require_free_names(self.stores, self.dataset)
+    def repair(self, survey: RangeSurvey) -> dict[datetime, RangePlan]:
+        """Apply the plan of each time range, and return the plans."""
+        objects = survey.objects
         if self.found and not self.dry_run:
             # Moves that the ledger has lost may have invalidated both journals.
             forget_journal(self.stores.hot_documents)
             forget_entries([self.stores.hot_documents, self.stores.warm_documents])
-        untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))
-        if self.found and not self.dry_run:
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
 
         counts = count_by_unit(warm_collection(self.stores, self.dataset), self.dataset)
         in_warm = Counter({unit.begin: count for unit, count in counts.items()})
-        trashed = _list_trash(self)
-        unsettled = set(objects.units_to_repair())
-        _repeat_undos(self, trashed)
-        for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
-            # While the stores agree, an open move explains a unit's extra copies, so the unit is left to that move.
-            if self.found or begin not in self.moving:
-                unit_repair = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
-                unit_repair.repair(has_objects=begin in unsettled)
-                in_warm[begin] = unit_repair.in_warm
+        trashed = self.trashed_documents
+        # While the stores agree, an open move explains a unit's extra copies, so the unit is left to that move.
+        begins = {*in_warm, *trashed, *self.units, *survey.unsettled} - set(() if self.found else self.moving)
+        survey.load(begins)
+        plans = {}
+        for begin in sorted(begins):
+            unit_repair = _UnitRepair(survey, begin, trashed.get(begin, []), in_warm[begin])
+            plans[begin] = unit_repair.repair()
+            in_warm[begin] = unit_repair.in_warm
 
-        reopened.restore_removed_versions(self, partial(_insert_removed_versions, self))
+        for plan in plans.values():
+            reopened.restore_removed_versions(self, plan, partial(_insert_removed_versions, self))
         cold_rows = 0
         for record in self.units.values():
             if record.tier is Tier.COLD and not objects.is_missing(record):
                 cold_rows += record.row_count
-        missing.count_unrecorded_loss(self, HOT_MONGO, cold_rows + in_warm.total())
+        missing.compare_row_counts(survey, cold_rows + in_warm.total())
 
         existing = {copy.location for copies in trashed.values() for copy in copies}
         # Trash that is a range of the warm collection is in no trash collection, and must not be recorded as gone.
         warm_trash = {text for text, location in _ever_trashed(self) if location.is_warm_range(self.dataset.name)}
-        self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
+        self.correct_trash(TrashStore.DOCUMENTS, (existing | _keep_delete_trash(self)).__contains__, warm_trash)
+        return plans
+
+    def list_unknown_saved_rows(self) -> dict[datetime, SavedRows]:
+        """Find the collections in which unrecorded moves and deletes kept documents for undo."""
+        saved: dict[datetime, SavedRows] = defaultdict(SavedRows)
+        for begin, copies in self.trashed_documents.items():
+            if move_ids := {copy.move_id for copy in copies if copy.is_unknown}:
+                saved[begin].move_ids = move_ids
+        recorded = {location.collection for _, location in _ever_trashed(self)}
+        for collection in set(_list_delete_trash(self)) - recorded:
+            number = int(collection.removeprefix(f"trash_{self.dataset.name}_").partition("_")[0])
+            place = DatasetCollection(self.stores.hot_documents, collection, time_field(self.dataset))
+            for unit in _units_in(self, place):
+                saved[unit.begin].correction_ids.add(number)
+        return saved
+
+    def list_saved_move_ids(self, begin: datetime, history: RangeHistory, unknown_ids: set[int]) -> frozenset[int]:
+        """Return the moves whose source documents exist, after working out the moves of the unknown collections."""
+        copies = self.trashed_documents.get(begin, [])
+        for position, copy in enumerate(copies):
+            if copy.origin and not copy.owner_id:
+                owner_id = find_saving_move(history.versions, copy.move_id, is_hot=copy.origin is Side.HOT)
+                copies[position] = replace(copy, owner_id=owner_id)
+        return frozenset(copy.owner_id for copy in copies if copy.origin)
+
+    @cached_property
+    def trashed_documents(self) -> dict[datetime, list[TrashedDocuments]]:
+        """The old copies of the dataset's documents that are kept for undo, by start of time range, newest first."""
+        require_free_names(self.stores, self.dataset)  # collections are recognized by their names
+        return _list_trash(self)
+
+    def count_unmoved_rows(self, unit: Unit) -> int:
+        """Count a time range's documents in the hot and the warm collection."""
+        return sum(place(self.stores, self.dataset).count(unit) for place in (hot_collection, warm_collection))
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Do nothing: a MongoDB dataset's Parquet columns come from the policy and need no reserved field IDs."""
@@ -133,7 +176,7 @@ class DocumentReconcileRun(ReconcileRun):
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
         """Do nothing, because a MongoDB dataset's replaced documents can stay in the warm collection."""
 
-    def take_back_warm(self, untier: MoveRecord) -> bool:
+    def take_back_warm(self, untier: MoveRecord, change: Change) -> bool:
         """Return whether the warm collection still has the documents of a time range that `tiering untier` copied back.
 
         Nothing has to be changed here, because `repair` finds these documents later.
@@ -141,16 +184,9 @@ class DocumentReconcileRun(ReconcileRun):
         return warm_collection(self.stores, self.dataset).count(untier.unit) > 0
 
 
-def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
-    """Copy a lost time range from the old copies kept for undo to the warm collection; return the count."""
-    repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
-    repair.recover_documents(None, has_lost_copy=True)
-    return repair.in_warm
-
-
 def _insert_removed_versions(run: ReconcileRun, item: TrashRecord) -> bool:
     """Copy the removed versions of reopened documents to the hot collection, unless a tier has their `_id`."""
-    place = open_trash(run.stores, run.dataset, item) if item.store == "documents" else None
+    place = open_trash(run.stores, run.dataset, item) if item.store == TrashStore.DOCUMENTS else None
     if place is None:
         return False
     hot = hot_collection(run.stores, run.dataset)
@@ -164,7 +200,7 @@ def _insert_removed_versions(run: ReconcileRun, item: TrashRecord) -> bool:
 
 def _ever_trashed(run: ReconcileRun) -> list[tuple[str, DocumentLocation]]:
     """List every MongoDB location that Tiering has ever recorded as an old copy, as (stored text, parsed form)."""
-    return [(text, DocumentLocation.parse(text)) for store, text in run.trashed if store == "documents"]
+    return [(text, DocumentLocation.parse(text)) for store, text in run.trashed if store == TrashStore.DOCUMENTS]
 
 
 def _keep_delete_trash(run: ReconcileRun) -> set[str]:
@@ -174,30 +210,18 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
     recovered.
     """
     name = run.dataset.name
-    existing = {
-        DocumentLocation(Side.HOT, collection)
-        for collection in run.stores.hot_documents.collections()
-        if is_trash_collection(collection, name) and has_deleted_rows(collection)
-    }
+    existing = {DocumentLocation(Side.HOT, collection) for collection in _list_delete_trash(run)}
     recorded = {text: location.whole for text, location in _ever_trashed(run) if location.whole in existing}
     for location in sorted(existing - set(recorded.values()), key=str):
         if run.report_repair(None, f"kept {location} in the trash for two weeks"):
             with run.transaction() as connection:
-                run.put_in_trash(connection, Unit(name, EPOCH, EPOCH), "documents", str(location))
+                run.put_in_trash(connection, Unit(name, EPOCH, EPOCH), TrashStore.DOCUMENTS, str(location))
     return set(recorded)
 
 
-def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
-    """Copy documents back to the hot collection again, if a restore has lost an earlier `tiering undo`."""
-    hot = hot_collection(run.stores, run.dataset)
-    undone = run.undone_sources(HOT_MONGO)
-    for copies in trashed.values():
-        for copy in copies:
-            if copy.location not in undone:
-                continue
-            if run.report_repair(copy.unit, f"gave {copy.location} back to the hot collection again"):
-                for batch in copy.read():
-                    hot.documents.insert_missing(hot.collection, batch)
+def _list_delete_trash(run: ReconcileRun) -> list[str]:
+    collections = run.stores.hot_documents.collections()
+    return [name for name in collections if is_trash_collection(name, run.dataset.name) and has_deleted_rows(name)]
 
 
 def _forget_read_copies(run: ReconcileRun) -> None:
@@ -220,6 +244,8 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     # Keyed by URL, so that a database that serves both tiers is listed once.
     servers = {stores.hot_documents.url.get_secret_value(): (Side.HOT, stores.hot_documents)}
     servers[stores.warm_documents.url.get_secret_value()] = (Side.WARM, stores.warm_documents)
+    with run.transaction() as connection:
+        move_ids = read_trash_move_ids(connection, name)
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
         for collection in server.collections():
@@ -232,9 +258,12 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
                 # The name of a collection of replaced versions has no tier, so the ledger may have it under either.
                 sides = [origin] if origin else [side, Side.HOT]
                 names = [trash_location(place, tier, unit if origin else None) for tier in sides]
-                recorded = [location for location in names if ("documents", location) in run.trashed]
+                recorded = [location for location in names if (TrashStore.DOCUMENTS, location) in run.trashed]
+                location = (recorded or names)[0]
                 by_unit[unit.begin].append(
-                    TrashedDocuments(place, unit, int(number), origin, (recorded or names)[0], not recorded)
+                    TrashedDocuments(
+                        place, unit, int(number), origin, location, not recorded, move_ids.get(location, 0)
+                    )
                 )
     return {begin: sorted(copies, key=lambda copy: copy.rank, reverse=True) for begin, copies in by_unit.items()}
 
@@ -242,17 +271,17 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
 class _UnitRepair:
     """Recovers the MongoDB documents of one time range after a restore, and corrects Tiering's metadata about them."""
 
-    def __init__(
-        self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
-    ) -> None:
+    def __init__(self, survey: RangeSurvey, begin: datetime, trashed: list[TrashedDocuments], in_warm: int) -> None:
+        run = survey.run
+        self.survey = survey
         self.run = run
-        self.objects = objects
+        self.objects = survey.objects
         self.trashed = trashed
         self.in_warm = in_warm
+        self.replaced_count = 0  # documents of the old copies that have a newer version in the hot collection
         self.hot = hot_collection(run.stores, run.dataset)
         self.warm = warm_collection(run.stores, run.dataset)
-        record = run.units.get(begin)
-        self.unit = record.unit if record else Unit(run.dataset.name, *unit_bounds(begin, run.dataset.unit))
+        self.unit = survey.unit(begin)
         self.warm_range = trash_location(self.warm, Side.WARM, self.unit)
 
     @property
@@ -260,20 +289,25 @@ class _UnitRepair:
         """Tiering's metadata about this time range, including the repairs so far, or None if there is none."""
         return self.run.units.get(self.unit.begin)
 
-    def repair(self, *, has_objects: bool) -> None:
-        """Recover this time range's documents, record their tier, and schedule the other copies for cleanup."""
+    def repair(self) -> RangePlan:
+        """Apply this time range's plan, record its tier, and schedule the other copies for cleanup. Return the plan."""
         before = self.record
-        if before and before.tier is Tier.EXPIRED and (not self.run.found or self.run.has_expired(self.unit)):
-            self._keep_expired()
+        plan = steps.switch_copy(self.survey, self.unit.begin)
+        steps.report_doubt(self.survey, self.unit, plan)
+        if plan.step is Step.REVERT_UNTIER:
+            steps.revert_untier(self.survey, self.unit.begin, plan, self._salvage)
+        self._repeat_undos(plan)
+        is_expired = self.record is not None and self.record.tier is Tier.EXPIRED
+        if is_expired and (plan.place is Place.EXPIRED or not self.run.found or self.run.has_expired(self.unit)):
+            self._keep_leftovers("kept its expired documents for two weeks")
         else:
-            replaced = self.objects.current_object(self.unit.begin) if has_objects else None
-            successor = self.objects.take_successor(self.unit.begin) if has_objects else None
-            is_settled = bool(successor or (before and self.objects.take_from_compacted(before)))
-            # The object that a successor replaces may have documents that the successor lacks.
-            self.recover_documents(replaced if successor else None)
-            if not is_settled:
-                self._update_ledger()
-            self._prefer_later_versions()
+            if plan.has_stale_warm and self._count_distinct() > self.hot.count(self.unit):
+                steps.report_doubt(self.survey, self.unit, RangePlan(doubt=Doubt.STALE))
+            if plan.step is Step.RESCUE:
+                self.in_warm = self.warm.count(self.unit)
+            self._recover_documents(plan)
+            self._update_ledger(plan)
+            self._prefer_later_versions(plan)
 
         is_new = self.record != before or any(copy.is_unknown for copy in self.trashed)
         if is_new and self.run.dataset.time_format is not TimeFormat.DATE and not self.run.dry_run:
@@ -287,38 +321,45 @@ class _UnitRepair:
                 continue
             if self.run.report_repair(self.unit, f"kept {copy.location} in the trash for two weeks"):
                 with self.run.transaction() as connection:
-                    self.run.put_in_trash(connection, self.unit, "documents", copy.location)
+                    self.run.put_in_trash(connection, self.unit, TrashStore.DOCUMENTS, copy.location)
+        return plan
 
-    def _keep_expired(self) -> None:
-        """Schedule an expired time range's leftover documents in the warm collection for the cleanup job."""
+    def _keep_leftovers(self, text: str) -> None:
+        """Schedule the documents in the warm collection for the cleanup job, because no reader needs them."""
         # False means that the range is in the trash and has not been swept. None means that it is not recorded.
-        is_known = self.run.trashed.get(("documents", self.warm_range)) is False
-        if not self.in_warm or is_known:
-            return
-        if self.run.report_repair(self.unit, "kept its expired documents for two weeks"):
+        is_known = self.run.trashed.get((TrashStore.DOCUMENTS, self.warm_range)) is False
+        if self.in_warm and not is_known and self.run.report_repair(self.unit, text):
             with self.run.transaction() as connection:
-                self.run.put_in_trash(connection, self.unit, "documents", self.warm_range)
+                self.run.put_in_trash(connection, self.unit, TrashStore.DOCUMENTS, self.warm_range)
 
-    def recover_documents(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
-        """Copy this time range's documents that are missing from every tier into the warm collection.
+    def _repeat_undos(self, plan: RangePlan) -> None:
+        """Copy documents back to the hot collection again, if a restore has lost an earlier `tiering undo`."""
+        move_ids = {move_id for version in plan.repeats for move_id in version.returned_move_ids}
+        for copy in self.trashed:
+            is_lost = copy.owner_id in move_ids and copy.location.startswith(f"{Side.HOT}:")
+            if is_lost and self.run.report_repair(self.unit, f"gave {copy.location} back to the hot collection again"):
+                for batch in copy.read():
+                    self.hot.documents.insert_missing(self.hot.collection, batch)
 
-        The documents are taken from old copies and Parquet files that Tiering's metadata has no record of. If the time
-        range's current copy is missing or incomplete, the recorded old copies are searched too.
-        """
+    def _salvage(self) -> int:
+        self._recover_documents(RangePlan(returned_move_ids=frozenset(copy.owner_id for copy in self.trashed)))
+        return self.in_warm
+
+    def _returned_copies(self, plan: RangePlan) -> list[TrashedDocuments]:
+        return [copy for copy in self.trashed if copy.origin and copy.owner_id in plan.returned_move_ids]
+
+    def _recover_documents(self, plan: RangePlan) -> None:
+        """Copy the documents that no tier has from the plan's old copies and files to the warm collection."""
         record = self.record
-        is_missing = has_lost_copy or (record is not None and self.objects.is_missing(record))
-        is_short = is_missing or (record is not None and record.tier is Tier.WARM and self.run.is_behind(WARM_MONGO))
-        trashed = [copy for copy in self.trashed if copy.is_unknown or (is_short and self.run.found)]
-        unknown = [
-            copy
-            for copy in self.objects.unknown_objects(self.unit.begin)
-            if not record or copy.location != record.location
-        ]
-        other_objects = [*unknown, replaced] if replaced else unknown
+        trashed = self._returned_copies(plan)
+        other_objects = []
+        for file in self.objects.unknown_objects(self.unit.begin) if plan.salvages_files else ():
+            if not record or file.location != record.location:
+                other_objects.append(file)
         if not trashed and not other_objects:
             return
 
-        is_cold = record is not None and record.tier is Tier.COLD and not is_short
+        is_cold = record is not None and record.tier is Tier.COLD and not self.objects.is_missing(record)
         in_file = KeySet(self.run.stores.scratch_dir)
         if record and is_cold:
             for batch in self._read_lake_file(record):
@@ -329,7 +370,7 @@ class _UnitRepair:
         count = 0
         for copy in trashed:
             # What a move retired after the file was written is a later version than the file's.
-            is_later = bool(copy.origin) and copy.move_id > self.objects.move_of(self.unit.begin)
+            is_later = copy.owner_id > self.objects.move_of(self.unit.begin)
             count += self._insert_missing(copy.read(), seen_ids, set() if is_later else in_file)
         for other_record in filter(None, map(self.objects.verified_record, other_objects)):
             count += self._insert_missing(self._read_lake_file(other_record), seen_ids, in_file)
@@ -356,96 +397,111 @@ class _UnitRepair:
             warm_keys = self.warm.documents.find_keys(self.warm.collection, document_keys(batch))
             if hot_keys and self.record:
                 hot_keys -= finder.find_conflicts_with(batch)
+            self.replaced_count += len(hot_keys - warm_keys)
             batch = without_ids(batch, hot_keys | warm_keys)
             if len(batch) and not self.run.dry_run:
                 self.warm.documents.insert_missing(self.warm.collection, batch)
             count += len(batch)
         return count
 
-    def _update_ledger(self) -> None:
+    def _update_ledger(self, plan: RangePlan) -> None:
         """Update Tiering's metadata about this time range to match the documents in the warm collection."""
         run = self.run
         record = self.record
-        if record is None or record.tier is Tier.EXPIRED:
-            # An open move or an undo leaves copies of hot documents here, which no reader needs.
-            is_leftover = self.unit.begin in run.moving or run.trashed.get(("documents", self.warm_range)) is False
-            # What an untiered unit's hot collection lacks was deleted, unless a move unknown to the ledger took it.
-            may_lack = run.found and (self.unit.begin not in run.untier_moves or run.is_ahead(HOT_MONGO))
-            is_leftover = is_leftover and not (may_lack and self._count_distinct() > self.hot.count(self.unit))
-            if self.in_warm and not is_leftover:
-                self._make_warm()
-        elif record.tier is Tier.WARM and self.in_warm != record.row_count and run.found:
-            # Unless the collection was restored or has none left, an erasure or the application removed the documents.
-            lost_rows = 0
-            if run.is_behind(WARM_MONGO) or not self.in_warm:
-                lost_rows = record.row_count - self._count_surviving()
-            if lost_rows > 0 and not self.in_warm and run.has_expired(self.unit):
-                run.expire_unit(record)
-                return
-            if lost_rows > 0:
-                run.report_loss(
-                    self.unit, lost_rows, "the warm collection has fewer documents than Tiering recorded", is_final=True
-                )
-            self._make_warm()
-        elif self.objects.is_missing(record):
-            row_count = self._count_surviving()
-            if row_count >= record.row_count or not self._return_to_trash(record):
-                missing.handle_lost_object(run, self.objects, record, row_count, self._make_warm)
-                if self.in_warm > record.row_count:
-                    missing.report_revived_documents(run, record, self.in_warm - record.row_count)
+        if plan.step is Step.DROP:
+            if record:
+                run.replace_unit(self.unit, None, "has no moved rows any more", Change(Cause.REPLACE))
+            self._keep_leftovers("kept its outdated warm documents for two weeks")
+        elif plan.step is Step.USE_WARM:
+            if record or self.in_warm:
+                self._make_warm(Change(Cause.REPLACE))
+        elif record is None or record.tier is Tier.EXPIRED:
+            self._record_unknown_documents(plan)
+        elif record.tier is Tier.WARM and run.found and plan.step is not Step.RESCUE:
+            self._recount_warm_documents(record, plan)
+        elif plan.step is Step.FALL_BACK:
+            row_count = self._count_surviving(plan)
+            if plan.is_inexact and row_count >= record.row_count:
+                missing.report_revived_documents(run, self.unit, self.in_warm - record.row_count)
+            missing.handle_lost_object(run, self.objects, record, row_count, self._make_warm)
 
-    def _return_to_trash(self, record: UnitRecord) -> bool:
-        if not missing.return_to_trash(self.run, record):
-            return False
-        self.in_warm = self.warm.count(self.unit)
-        return True
+    def _record_unknown_documents(self, plan: RangePlan) -> None:
+        """Decide about the documents in the warm collection of a time range that is not recorded as warm."""
+        run = self.run
+        if plan.place in (Place.HOT, Place.EMPTY) and not plan.returned_move_ids:
+            if self.unit.begin not in run.moving:
+                self._keep_leftovers("kept its outdated warm documents for two weeks")
+            return
+        # An open move or an undo leaves copies of hot documents here, which no reader needs.
+        is_leftover = self.unit.begin in run.moving or run.trashed.get((TrashStore.DOCUMENTS, self.warm_range)) is False
+        if run.found and self._count_distinct() > self.hot.count(self.unit):
+            is_leftover = False
+        if self.in_warm and not is_leftover:
+            self._make_warm(Change(Cause.REPLACE))
 
-    def _count_surviving(self) -> int:
+    def _recount_warm_documents(self, record: UnitRecord, plan: RangePlan) -> None:
+        run = self.run
+        if plan.is_inexact and self._count_surviving(plan) >= record.row_count:
+            missing.report_revived_documents(run, self.unit, self.in_warm - record.row_count)
+        if self.in_warm == record.row_count:
+            return
+        # Unless the collection was restored or has none left, an erasure or the application removed the documents.
+        lost_rows = 0
+        if run.is_behind(WARM_MONGO) or not self.in_warm:
+            lost_rows = record.row_count - self._count_surviving(plan)
+        if lost_rows > 0 and not self.in_warm and run.has_expired(self.unit):
+            run.expire_unit(record)
+            return
+        if lost_rows > 0:
+            text = "the warm collection has fewer documents than Tiering recorded"
+            run.report_loss(self.unit, lost_rows, text, is_final=True)
+        self._make_warm(Change(Cause.LOSS if lost_rows > 0 else Cause.REPLACE))
+
+    def _count_surviving(self, plan: RangePlan) -> int:
         """Count how many documents of this time range still exist, after its recorded copy has gone missing.
 
-        Documents in the hot collection count only if a restore explains why they are there. Otherwise they may have
-        been written after the move, and counting them would hide a loss.
+        Documents in the hot collection count only if an old copy has them too, or if a restore explains why they are
+        there. Otherwise they may have been written after the move, and counting them would hide a loss.
         """
         is_ledger_alone = self.run.is_ahead(HOT_MONGO) and not self.run.is_behind()
-        return self._count_distinct() if is_ledger_alone or self.run.was_hot(HOT_MONGO, self.unit) else self.in_warm
+        return self._count_distinct() if is_ledger_alone or plan.was_hot else self.in_warm + self.replaced_count
 
     def _count_distinct(self) -> int:
         return self.in_warm + len(self.hot.read_ids(self.unit) - self.warm.read_ids(self.unit))
 
-    def _make_warm(self) -> None:
+    def _make_warm(self, change: Change) -> None:
         """Record this time range as warm, with its real document count, or as hot if that count is zero."""
         count = self.in_warm
         warm = self.warm
         if not count:
-            self.run.replace_unit(self.unit, None, "is hot again")
+            self.run.replace_unit(self.unit, None, "is hot again", change)
             return
         # The range may be in the trash since the unit's export or expiry. The sweep must no longer delete it.
         if not self.run.dry_run:
             with self.run.transaction() as connection:
-                forget_trash(connection, "documents", self.warm_range)
+                forget_trash(connection, TrashStore.DOCUMENTS, self.warm_range)
         size = warm.documents.size_bytes(warm.collection, count)
         unit = self.unit
         if self.record:
             unit = replace(unit, generation=unit.generation + 1)
         record = UnitRecord(unit, Tier.WARM, warm.collection, is_compressed=False, row_count=count, size_bytes=size)
-        self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
+        self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}", change)
 
-    def _prefer_later_versions(self) -> None:
+    def _prefer_later_versions(self, plan: RangePlan) -> None:
         """Recover newer versions of documents after the warm collection, but not the hot collection, was restored.
 
         The newer versions come from old copies kept for undo, or from the Parquet file. They are inserted into the hot
         collection, which readers prefer to the warm collection, so no document is overwritten.
         """
         record = self.record
-        if not record or not self.in_warm or not self.run.is_behind(WARM_MONGO) or self.run.is_behind(HOT_MONGO):
+        if not record or not self.in_warm or not plan.overrides_warm:
             return
         # The trash of a hot-to-warm move is skipped: the warm documents may have been updated in place since.
         first_sources = self.run.first_sources
-        sources = [
-            copy.read() for copy in self.trashed if copy.origin is Side.HOT and copy.location not in first_sources
-        ]
+        copies = self._returned_copies(plan)
+        sources = [copy.read() for copy in copies if copy.origin is Side.HOT and copy.location not in first_sources]
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
-            sources = [self._read_lake_file(record)]
+            sources.append(self._read_lake_file(record))
         count = 0
         for batch in deduplicate_batches(
             (batch for source in sources for batch in source), self.run.stores.scratch_dir

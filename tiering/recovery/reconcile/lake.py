@@ -13,17 +13,16 @@ from datetime import datetime
 from functools import cached_property
 
 from tiering.backup import VAULT, ObjectRepair
-from tiering.lifecycle.compliance import read_certified_rewrites, read_erased_objects
+from tiering.lifecycle.compliance import read_certified_rewrites
 from tiering.lifecycle.integrity import check_object, compare_listing
 from tiering.lifecycle.lake import require_all_readable, require_readable
 from tiering.lifecycle.plan import nearest_class
 from tiering.model import State, Tier
 from tiering.model.text import plural
+from tiering.model.versions import Cause, Change
 from tiering.recovery.plan.reconcile import (
     LakeObject,
-    last_rewrite,
     latest_first,
-    successor_objects,
     unit_of_key,
 )
 from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
@@ -31,8 +30,8 @@ from tiering.recovery.reconcile import files
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
-from tiering.stores.ledger.reconciliation import committed_targets, erased_objects, written_files
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.reconciliation import committed_targets, erased_objects
+from tiering.stores.ledger.records import TrashStore, UnitRecord
 from tiering.stores.ports import ObjectStat
 
 SAMPLE_OBJECTS = 32
@@ -46,8 +45,7 @@ The limit is small because a failover waits for this check. The scheduled integr
 class DatasetObjects:
     """Lists, checks and repairs one dataset's Parquet files on S3 after a restore.
 
-    Creating an instance already restores missing and damaged files where possible, except in a dry run. Footers are
-    read only for the time ranges that need a repair.
+    Footers are read only for the time ranges that need a repair.
 
     Attributes:
         listed: The dataset's files, keyed by location. Damaged compacted files are left out.
@@ -65,15 +63,20 @@ class DatasetObjects:
         self.listed = {stores.location(stat.key): stat for stat in stores.objects.list(f"lake/{name}/")}
         self.assumed: set[str] = set()
 
-        # Objects are restored before they are classified, so that a unit gets a substitute only if no intact copy of
-        # its own object is found.
+        self.is_vault_unreachable = False
         self._damaged = self._find_damaged()
-        self._restore_missing()
         for location in self._damaged - {record.location for record in run.units.values()}:
             del self.listed[location]  # a compacted file, whose parts then take its place
+        self._rejected: set[str] = set()
+        self._classify()
 
+    def _classify(self) -> None:
+        """Group the readable files by time range, and note which of them the ledger has no record of."""
+        run = self._run
+        stores = run.stores
+        name = run.dataset.name
         recorded = {record.location for record in run.units.values()} | self._erased
-        recorded |= {location for store, location in run.trashed if store == "lake"}
+        recorded |= {location for store, location in run.trashed if store == TrashStore.LAKE}
         # The target of a quarantined move failed its verification, and must not be taken back as an unknown object.
         recorded |= {move.target for move in stores.ledger.moves(name, [State.QUARANTINED])}
 
@@ -86,11 +89,6 @@ class DatasetObjects:
                 file = LakeObject(unit, location, stat.size, nearest_class(stat.storage_class), is_unknown)
                 self._by_unit[unit.begin].append(file)
 
-        # A restore from deep archive takes hours, so all of them are requested at once.
-        if not run.dry_run:
-            unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
-            require_all_readable(stores, unknown, run.now)
-
     def is_missing(self, record: UnitRecord) -> bool:
         """Return whether a time range is recorded as being on S3, but its Parquet file is absent or damaged."""
         return record.tier is Tier.COLD and (record.location not in self.listed or record.location in self._damaged)
@@ -98,7 +96,7 @@ class DatasetObjects:
     def describe_missing(self, record: UnitRecord) -> str:
         """Return a message that says whether a time range's Parquet file is missing or damaged."""
         text = f"{record.location} is {'damaged' if record.location in self._damaged else 'missing'}"
-        return f"{text}, and the backup repository cannot be reached" if self._is_vault_unreachable else text
+        return f"{text}, and the backup repository cannot be reached" if self.is_vault_unreachable else text
 
     def units_to_repair(self) -> list[datetime]:
         """List the start of each time range with a missing Parquet file, or with a file unknown to Tiering."""
@@ -115,11 +113,14 @@ class DatasetObjects:
             return []
         if begin in self._run.moving and not self._run.found:
             return []
-        return [file for file in self.of_unit(begin) if file.is_unknown and not self._is_discarded(file)]
+        unknown = [file for file in self.of_unit(begin) if file.is_unknown and not self._is_discarded(file)]
+        return [file for file in unknown if file.location not in self._rejected]
 
     def _is_discarded(self, file: LakeObject) -> bool:
         published = self._targets.get(file.move_id, file.location)
-        is_known = published in self.listed or published in self._erased or ("lake", published) in self._run.trashed
+        is_known = (
+            published in self.listed or published in self._erased or (TrashStore.LAKE, published) in self._run.trashed
+        )
         return published != file.location and is_known
 
     def of_unit(self, begin: datetime) -> list[LakeObject]:
@@ -139,43 +140,17 @@ class DatasetObjects:
                 return file
         return None
 
-    def take_successor(self, begin: datetime) -> LakeObject | None:
-        """Switch a time range to a newer Parquet file that Tiering has no record of; return that file, or None."""
-        record = self._run.units.get(begin)
-        unknown = self.unknown_objects(begin)
-        if record and record.tier is Tier.EXPIRED and self._run.has_expired(record.unit):
-            return None
-        candidates = successor_objects(unknown, record.unit if record else None, self.current_object(begin))
-        if record is None or not self.is_missing(record):
-            return next((file for file in candidates if self.take_object(file)), None)
+    def readable_keys(self, begin: datetime) -> frozenset[str]:
+        """Return the keys of the usable Parquet files of the time range that starts at `begin`."""
+        locations = {file.location for file in self._by_unit.get(begin, ())}
+        if (record := self._run.units.get(begin)) and record.tier is Tier.COLD and not self.is_missing(record):
+            locations.add(record.location)
+        return frozenset(self._run.stores.key(location) for location in locations - self._rejected)
 
-        # An erasure's rewrite can replace the missing object. So can its original, because erasures are reapplied.
-        origin = self._key_after_erasures(record.location)
-        candidates += [file for file in self.of_unit(begin) if self._key_after_erasures(file.location) == origin]
-        # If the hot store is ahead, the application has seen the later state, so a later object is not a substitution.
-        if self._run.is_ahead(self._run.hot_store):
-            return next((file for file in candidates if self.take_object(file)), None)
-        for file in candidates:
-            if self._is_rewrite_of(record, file) and self.take_object(file):
-                return file
-        return self._substitute_object(record, candidates)
-
-    def _substitute_object(self, record: UnitRecord, candidates: Sequence[LakeObject]) -> LakeObject | None:
-        """Use a later version of a time range's Parquet file in place of the missing one, and report differing rows."""
-        if self._is_vault_unreachable and not self._run.accept_loss:
-            return None  # a substitution is final, and the vault may have the right object
-        for candidate in candidates:
-            if (new_record := self.verified_record(candidate)) is None:
-                continue
-            if new_record.fingerprint is None or new_record.fingerprint != record.fingerprint:
-                counts = f"{plural(new_record.row_count, 'row')} instead of {record.row_count:,}"
-                text = f"{self.describe_missing(record)}; a later object has {counts}, and at least this many differ"
-                differing = max(1, abs(new_record.row_count - record.row_count))
-                # The loss is recorded before the unit changes. After a crash, the unit would no longer show it.
-                self._run.report_loss(record.unit, differing, text, is_final=True, is_substitution=True)
-            self._replace_record(new_record)
-            return candidate
-        return None
+    def newest_unknown_time(self) -> datetime | None:
+        """Return when the newest file that the ledger has no record of was written."""
+        unknown = [file for group in self._by_unit.values() for file in group if file.is_unknown]
+        return max((self.listed[file.location].modified_at for file in unknown), default=None)
 
     def move_of(self, begin: datetime) -> int:
         """Return the ID of the move that wrote the Parquet file of the time range starting at `begin`, or 0 if unknown.
@@ -185,36 +160,37 @@ class DatasetObjects:
         current = self.current_object(begin)
         return current.move_id if current else 0
 
-    def is_emptied(self, record: UnitRecord) -> bool:
-        """Return whether erasures of personal data have removed all rows from a time range's Parquet file."""
-        return self._certified_rewrite(record) == ""
-
-    def _certified_rewrite(self, record: UnitRecord) -> str | None:
-        """Return the file's entry in `read_certified_rewrites`, or the file's own key if it has no entry."""
-        key = self._run.stores.key(record.location)
-        return self._certified_rewrites.get(key, key) if key in self._rewrites else key
-
-    def _key_after_erasures(self, location: str) -> str:
-        return last_rewrite(self._rewrites, self._run.stores.key(location))
-
-    @cached_property
-    def _rewrites(self) -> Mapping[str, str | None]:
-        return read_erased_objects(self._run.stores)
+    def certified_rewrite(self, record: UnitRecord) -> str | None:
+        """Return the file's entry in `read_certified_rewrites`, or None if no erasure has rewritten or emptied it."""
+        return self._certified_rewrites.get(self._run.stores.key(record.location))
 
     @cached_property
     def _certified_rewrites(self) -> Mapping[str, str | None]:
         return read_certified_rewrites(self._run.stores)
 
-    def take_object(self, file: LakeObject) -> bool:
+    def verify_key(self, begin: datetime, key: str) -> UnitRecord | None:
+        """Verify a time range's file, and return a record for it. If it is unusable, it is never offered again."""
+        location = self._run.stores.location(key)
+        file = next((file for file in self.of_unit(begin) if file.location == location), None)
+        record = self.verified_record(file) if file else None
+        if record is None:
+            self._rejected.add(location)
+        return record
+
+    def take_object(self, file: LakeObject, change: Change) -> bool:
         """Verify a Parquet file, and record it as the current copy of its time range. Return False if it is damaged."""
         if record := self.verified_record(file):
-            self._replace_record(record)
+            self.use_record(record, change)
         return record is not None
 
-    def _replace_record(self, record: UnitRecord) -> None:
-        self._run.replace_unit(
-            record.unit, record, f"continues with {record.location} ({plural(record.row_count, 'row')})"
-        )
+    def use_record(self, record: UnitRecord, change: Change) -> None:
+        """Record a verified Parquet file as the current copy of its time range."""
+        # The footer of a rewritten file has its first generation. A lower generation would use old names again.
+        old = self._run.units.get(record.unit.begin)
+        if old and old.unit.generation > record.unit.generation:
+            record = replace(record, unit=replace(record.unit, generation=old.unit.generation))
+        text = f"continues with {record.location} ({plural(record.row_count, 'row')})"
+        self._run.replace_unit(record.unit, record, text, change)
 
     def verified_record(self, file: LakeObject) -> UnitRecord | None:
         """Verify a Parquet file, and return a metadata record for it, or None if it is damaged.
@@ -226,18 +202,21 @@ class DatasetObjects:
         require_readable(self._run.stores, files.as_record(file), self._run.now)
         return files.verify_object(self._run, file)
 
+    def is_compacted(self, record: UnitRecord) -> bool:
+        """Return whether a usable compacted file has the rows of a time range's Parquet file."""
+        compacted = self._compacted_by_part.get(record.location)
+        return compacted is not None and compacted.location in self.listed
+
     def take_from_compacted(self, record: UnitRecord) -> bool:
-        """Recreate a time range's missing Parquet file from a compacted file; return whether that worked."""
-        compacted = self._compacted_by_part.get(record.location) if self.is_missing(record) else None
-        if compacted is None or compacted.location not in self.listed:
-            return False
+        """Recreate a time range's missing Parquet file from its compacted file, which is tried only once."""
+        compacted = self._compacted_by_part.pop(record.location)
         if self._run.dry_run:
             self._run.report_repair(record.unit, f"would be written again from {compacted.location}")
             return True
         part = files.extract_unit(self._run, compacted, record.unit)
         if part:
             self.listed[part.location] = self._run.stores.objects.stat(self._run.stores.key(part.location))
-        return part is not None and self.take_object(part)
+        return part is not None and self.take_object(part, Change(Cause.STORE))
 
     @cached_property
     def _compacted_by_part(self) -> dict[str, CompactedFile]:
@@ -254,18 +233,19 @@ class DatasetObjects:
                     continue
                 if run.report_repair(file.unit, f"kept {file.location} in the trash for two weeks"):
                     with run.transaction() as connection:
-                        run.put_in_trash(connection, file.unit, "lake", file.location, file.size_bytes)
+                        run.put_in_trash(connection, file.unit, TrashStore.LAKE, file.location, file.size_bytes)
         # An object that an erasure has replaced counts as gone even if it is back, so that no undo can use it.
-        run.correct_trash("lake", lambda location: location in self.listed and location not in self._erased, in_use)
+        run.correct_trash(
+            TrashStore.LAKE, lambda location: location in self.listed and location not in self._erased, in_use
+        )
 
         if not run.found:
             return
         for record in list(run.units.values()):
             stat = self.listed.get(record.location)
             if stat and (kind := nearest_class(stat.storage_class)) is not record.storage_class:
-                run.replace_unit(
-                    record.unit, replace(record, storage_class=kind), f"its S3 file has the storage class {kind}"
-                )
+                text = f"its S3 file has the storage class {kind}"
+                run.replace_unit(record.unit, replace(record, storage_class=kind), text, Change(Cause.STORE))
 
     def _find_damaged(self) -> set[str]:
         """Return the locations of the dataset's damaged Parquet files.
@@ -289,17 +269,16 @@ class DatasetObjects:
                 damaged.add(live.location)
         return damaged
 
-    def _restore_missing(self) -> None:
-        """Restore the dataset's missing and damaged Parquet files from older S3 versions, other regions or backups."""
+    def restore_missing(self, records: Sequence[UnitRecord]) -> None:
+        """Restore the files of these time ranges from older S3 versions, other regions or backups, where possible.
+
+        Also request every unknown file from deep archive. That takes hours, so all are requested at once.
+        """
         run = self._run
         stores = self._run.stores
-        # An object that an erasure has rewritten is not restored, because it has the erased rows.
-        records = [
-            record for record in run.units.values() if self.is_missing(record) and not self._is_rewritten(record)
-        ]
         repair = ObjectRepair(stores, run.actor, run.dry_run)
         repair.run([self._live.get(record.location, LiveObject.of_unit(record)) for record in records])
-        self._is_vault_unreachable = VAULT in repair.unreachable
+        self.is_vault_unreachable = VAULT in repair.unreachable
 
         for record in records:
             if source := repair.sources.get(record.location):
@@ -315,42 +294,8 @@ class DatasetObjects:
             elif record.location in self._damaged and not run.dry_run:
                 # The damage stays, so it is recorded for queries and the alert.
                 check_object(stores, LiveObject.of_unit(record), is_recorded=True)
-
-    def _is_rewritten(self, record: UnitRecord) -> bool:
-        """Return whether an erasure has emptied a time range's Parquet file, or replaced it with a file that exists."""
-        if self.is_emptied(record):
-            return True
-        key = self._key_after_erasures(record.location)
-        location = self._run.stores.location(key)
-        unit = unit_of_key(self._run.dataset, key)
-        if location == record.location or location not in self.listed or unit is None:
-            return False
-        stat = self.listed[location]
-        file = LakeObject(unit, location, stat.size, nearest_class(stat.storage_class), is_unknown=True)
-        return self._is_rewrite_of(record, files.describe_object(self._run, file) or file)
-
-    def _is_rewrite_of(self, record: UnitRecord, file: LakeObject) -> bool:
-        """Return whether `file` differs from the recorded Parquet file only in erased rows."""
-        if self._certified_rewrite(record) is None:
-            return False
-        key = self._key_after_erasures(record.location)
-        # After an undo, only the key has the current generation. The footer, and so `file.unit`, has an older one.
-        unit = unit_of_key(self._run.dataset, self._run.stores.key(file.location))
-        if unit is None or unit.generation != record.unit.generation or self._key_after_erasures(file.location) != key:
-            return False
-        # Generations start again after `tiering untier`, so another move can have written the same generation. An
-        # erasure keeps the move's ID in the file's footer. The ID is 0 if the footer is unknown.
-        return file.move_id in (0, self._last_move_ids.get((key, unit.generation), file.move_id))
-
-    @cached_property
-    def _last_move_ids(self) -> dict[tuple[str, int], int]:
-        """The last recorded move that wrote each file, by the file's key after all erasures and by its generation."""
-        with self._run.stores.warm.transaction("list objects of", self._run.dataset.name, read_only=True) as connection:
-            locations = written_files(connection, self._run.dataset.name)
-        move_ids = {}
-        prefix = self._run.stores.location("")
-        for move_id, location in sorted(locations.items()):
-            # A move that wrote to a former bucket keeps its URL, and so matches no key.
-            if unit := unit_of_key(self._run.dataset, location.removeprefix(prefix)):
-                move_ids[self._key_after_erasures(location), unit.generation] = move_id
-        return move_ids
+        if records:
+            self._classify()
+        if not run.dry_run:
+            unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
+            require_all_readable(stores, unknown, run.now)

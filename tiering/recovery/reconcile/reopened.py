@@ -14,13 +14,14 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.integrity import newest_mark_number
 from tiering.lifecycle.schema import initial_defaults, read_layout
 from tiering.lifecycle.tables import open_stored_unit
-from tiering.model import State, Tier
+from tiering.model import Tier
 from tiering.model.text import plural
+from tiering.model.versions import Cause
+from tiering.recovery.plan.range_facts import RangePlan
 from tiering.recovery.reconcile.run import LOCK_WAIT_MS, ReconcileRun
-from tiering.stores.ledger.records import MoveKind, TrashRecord
+from tiering.stores.ledger.records import TrashRecord, TrashStore
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.copy import stream_table
@@ -34,27 +35,23 @@ _MISSING = "pg_temp.missing_versions"
 _STORED = "pg_temp.stored_keys"
 
 
-def restore_removed_versions(run: ReconcileRun, insert_missing: Callable[[TrashRecord], bool]) -> None:
-    """Return the removed versions of rows whose reopening the restored hot database may lack, or report their loss.
+def restore_removed_versions(run: ReconcileRun, plan: RangePlan, insert_missing: Callable[[TrashRecord], bool]) -> None:
+    """Return the removed versions of the rows whose reopening the hot database has lost, or report their loss.
 
     `insert_missing` copies the rows of a trash item to the hot tier, unless a tier has their key. It returns False if
     the item is not a set of removed versions, or no longer exists.
     """
-    if not run.is_behind(run.hot_store):
-        return
-    newest_mark = newest_mark_number(run.stores, run.hot_store)
-    trash = run.stores.ledger.trash(run.dataset.name)
     # The latest removal comes first, so a row that was reopened twice gets the newer of its removed versions.
-    for move in sorted(run.stores.ledger.moves(run.dataset.name, list(State)), key=lambda move: -move.move_id):
-        if move.kind is not MoveKind.REOPEN or move.reopen.hot_mark_number <= newest_mark:
+    for version in plan.repeats:
+        if version.cause is not Cause.REOPEN:
             continue
-        items = [item for item in trash if item.move_id == move.move_id]
+        move = run.stores.ledger.read_move(version.move_id)
+        items = [item for item in run.stores.ledger.trash(run.dataset.name) if item.move_id == move.move_id]
         count = move.reopen.reopened_count
         text = f"returned the moved versions of {plural(count, 'reopened row')} to the hot tier, unless a tier has them"
         if items and (run.dry_run or any(map(insert_missing, items))):
             run.report_repair(move.unit, text)
-        # A cancelled removal has removed nothing, and a database from before the first move still has the rows.
-        elif move.details.superseded and not run.was_hot(run.hot_store, move.unit):
+        elif move.details.superseded:  # a cancelled removal has removed nothing
             cause = (
                 "these rows may have been reopened after the time to which the hot store was restored, and the cleanup "
                 "has deleted their moved versions"
@@ -64,7 +61,7 @@ def restore_removed_versions(run: ReconcileRun, insert_missing: Callable[[TrashR
 
 def insert_missing_rows(run: ReconcileRun, item: TrashRecord) -> bool:
     """Copy the removed versions of a table's reopened rows to the hot tier, unless a tier has their key."""
-    if item.store != "warm" or not item.location.endswith("_late"):
+    if item.store != TrashStore.WARM or not item.location.endswith("_late"):
         return False
     live_columns = read_layout(run.stores, run.dataset).live
     with (

@@ -17,14 +17,15 @@ from typing import IO, ClassVar
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import kind_of, read_holds
-from tiering.model import Column, Dataset, State, Tier, Transition, Unit
+from tiering.model import Column, Dataset, Tier, Unit
 from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Repair
 from tiering.model.text import plural
+from tiering.model.versions import Cause, Change, RangeHistory
 from tiering.recovery.plan.reconcile import LakeObject, is_past_retention
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.reconciliation import ever_trashed, first_sources, undone_sources, unreported_audit_rows
-from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, UnitRecord
+from tiering.stores.ledger.reconciliation import ever_trashed, first_sources, unreported_audit_rows
+from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move, forget_unit, new_move_id
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.inventory import object_exists
@@ -43,6 +44,14 @@ data.
 
 
 @dataclass
+class SavedRows:
+    """The IDs of the moves, and of the deletes and updates, that saved rows of one time range for an undo."""
+
+    move_ids: set[int] = field(default_factory=set)
+    correction_ids: set[int] = field(default_factory=set)
+
+
+@dataclass
 class ReconcileRun(ABC):
     """Base class for correcting Tiering's metadata about one dataset after a restore.
 
@@ -56,6 +65,7 @@ class ReconcileRun(ABC):
         trashed: Every (store, location) that was ever recorded as an old copy, and whether that copy was deleted.
         given_back: How many rows were copied from unrecorded old copies to the application's table, including by
             earlier, interrupted runs.
+        replaced: The start of each time range whose copy this run has replaced.
     """
 
     hot_store: ClassVar[str]
@@ -72,6 +82,7 @@ class ReconcileRun(ABC):
     moving: dict[datetime, str] = field(init=False)
     trashed: dict[tuple[str, str], bool] = field(init=False)
     given_back: int = field(init=False)
+    replaced: set[datetime] = field(init=False, default_factory=set)
 
     def __post_init__(self) -> None:
         name = self.dataset.name
@@ -83,6 +94,11 @@ class ReconcileRun(ABC):
             self.given_back = sum(
                 row["row_count"] for row in unreported_audit_rows(connection, name, RETURNED_ROWS_ACTION)
             )
+
+    @property
+    def warm_store(self) -> str | None:
+        """The store whose mark the warm rows follow, or None if they are in the ledger's database."""
+        return None
 
     def stored_columns(self) -> tuple[Column, ...]:
         """Return the columns of the dataset's Parquet files, including those that were dropped from a table."""
@@ -97,8 +113,20 @@ class ReconcileRun(ABC):
         """Stop using a time range's outdated warm copy, and keep it until the cleanup job deletes it."""
 
     @abstractmethod
-    def take_back_warm(self, untier: MoveRecord) -> bool:
+    def take_back_warm(self, untier: MoveRecord, change: Change) -> bool:
         """Reinstate the warm copy that `tiering untier` had replaced; return False if that copy no longer exists."""
+
+    @abstractmethod
+    def list_unknown_saved_rows(self) -> dict[datetime, SavedRows]:
+        """Find the rows that were saved for undo, and that the ledger has no record of, by start of time range."""
+
+    def list_saved_move_ids(self, begin: datetime, history: RangeHistory, unknown_ids: set[int]) -> frozenset[int]:
+        """Return `RangeFacts.saved_move_ids` for a time range, given its entry in `list_unknown_saved_rows`."""
+        return frozenset(unknown_ids)
+
+    @abstractmethod
+    def count_unmoved_rows(self, unit: Unit) -> int:
+        """Count the rows that the databases have of a time range for which the ledger has no copy."""
 
     def is_ahead(self, store: str) -> bool:
         """Return whether a database or bucket contains changes that Tiering's metadata has no record of."""
@@ -110,10 +138,10 @@ class ReconcileRun(ABC):
             store in (None, divergence.store) and divergence.kind is DivergenceKind.BEHIND for divergence in self.found
         )
 
-    def was_hot(self, store: str, unit: Unit) -> bool:
-        """Return whether a database was restored to a time before this time range's rows were moved out of it."""
+    def is_past_horizon(self, unit: Unit) -> bool:
+        """Return whether the hot database was restored to a time at which no range this late had been moved."""
         for divergence in self.found:
-            if divergence.store == store and divergence.kind is DivergenceKind.BEHIND:
+            if divergence.store == self.hot_store and divergence.kind is DivergenceKind.BEHIND:
                 # Without a horizon, no unit of the dataset had moved at the store's point in time.
                 horizon = (divergence.horizons or {}).get(self.dataset.name)
                 if horizon is None or horizon <= unit.begin:
@@ -140,31 +168,9 @@ class ReconcileRun(ABC):
         with self.transaction() as connection:
             return first_sources(connection, self.dataset.name)
 
-    @cached_property
-    def untier_moves(self) -> dict[datetime, MoveRecord]:
-        """The `tiering untier` moves whose rows have stayed in the hot tier since, keyed by the time range's start."""
-        moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
-        last_moves = {}
-        for move in moves:
-            if not move.is_correction and not move.details.undone_generation:
-                last_moves[move.unit.begin] = move
-        return {
-            begin: move
-            for begin, move in last_moves.items()
-            if move.transition is Transition.UNTIER and begin not in self.units
-        }
-
-    def undone_sources(self, origin: str) -> set[str]:
-        """Return the locations of old copies whose rows `tiering undo` put back, but a restore may have removed again.
-
-        The set is empty unless the database `origin` was restored to an earlier time than Tiering's metadata.
-        """
-        with self.transaction() as connection:
-            return undone_sources(connection, self.dataset.name) if self.is_behind(origin) else set()
-
-    def report_repair(self, unit: Unit | None, text: str) -> bool:
+    def report_repair(self, unit: Unit | None, text: str, *, may_lose_rows: bool = False) -> bool:
         """Add a repair to the report, and return whether to carry it out: False in a dry run."""
-        self.repairs.append(Repair(self.dataset.name, unit.name if unit else "", text))
+        self.repairs.append(Repair(self.dataset.name, unit.name if unit else "", text, may_lose_rows))
         return not self.dry_run
 
     def report_loss(
@@ -190,7 +196,7 @@ class ReconcileRun(ABC):
         with self.stores.warm.transaction("reconcile", self.dataset.name, lock_timeout_ms=LOCK_WAIT_MS) as connection:
             yield connection
 
-    def replace_unit(self, unit: Unit, new: UnitRecord | None, text: str) -> None:
+    def replace_unit(self, unit: Unit, new: UnitRecord | None, text: str, change: Change) -> None:
         """Record `new` as the current copy of a time range, or record the range as hot if `new` is None.
 
         The time range's previous table or file is kept for two weeks, and then deleted by the cleanup job.
@@ -200,6 +206,8 @@ class ReconcileRun(ABC):
         if new:
             self.units[unit.begin] = new
         self.moving.pop(unit.begin, None)
+        if old or new:
+            self.replaced.add(unit.begin)
         if not self.report_repair(unit, text):
             return
 
@@ -210,13 +218,13 @@ class ReconcileRun(ABC):
                 self.set_aside_warm(connection, unit, old)
             is_object = old is not None and old.tier is Tier.COLD and old.location != (new and new.location)
             if old and is_object and object_exists(self.stores.objects, self.stores.key(old.location)):
-                self.put_in_trash(connection, unit, "lake", old.location, old.size_bytes)
+                self.put_in_trash(connection, unit, TrashStore.LAKE, old.location, old.size_bytes)
             if new:
-                self.stores.ledger.put_unit(connection, new)
+                self.stores.ledger.put_unit(connection, new, change)
                 # The new copy may come from the trash, where the sweep must no longer find it.
-                trash.forget_trash(connection, "lake", new.location)
+                trash.forget_trash(connection, TrashStore.LAKE, new.location)
             else:
-                forget_unit(connection, unit)
+                forget_unit(connection, unit, change)
             details = {"repair": text, "before": old and old.location, "after": new and new.location}
             append_audit(connection, self.actor, "reconcile-unit", self.dataset.name, unit.begin, details)
 
@@ -245,17 +253,20 @@ class ReconcileRun(ABC):
             fingerprint=record.fingerprint,
             sha256=record.sha256,
         )
-        self.replace_unit(record.unit, last, "recorded as expired: its retention is over, and its copy is gone")
+        text = "recorded as expired: its retention is over, and its copy is gone"
+        self.replace_unit(record.unit, last, text, Change(Cause.EXPIRE))
 
     def trash_name(self, connection: Connection, unit: Unit) -> str:
         """Return an unused table name under which an old copy of a time range can be kept until it is cleaned up."""
         return partitions.trash_table(unit, new_move_id(connection), "kept")
 
-    def put_in_trash(self, connection: Connection, unit: Unit, store: str, location: str, size_bytes: int = 0) -> None:
+    def put_in_trash(
+        self, connection: Connection, unit: Unit, store: TrashStore, location: str, size_bytes: int = 0
+    ) -> None:
         """Record a table, collection or file as an old copy that the cleanup job will delete in two weeks."""
         trash.put_in_trash(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
 
-    def correct_trash(self, store: str, exists: Callable[[str], bool], skipped: Collection[str] = ()) -> None:
+    def correct_trash(self, store: TrashStore, exists: Callable[[str], bool], skipped: Collection[str] = ()) -> None:
         """Correct Tiering's record of which old copies still exist in a store. Undo and the cleanup job rely on it."""
         if not self.found:
             return

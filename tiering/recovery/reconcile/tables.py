@@ -7,9 +7,10 @@ the hot database may be newer or older than the metadata.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import IO
 
@@ -28,16 +29,17 @@ from tiering.lifecycle.schema import (
 from tiering.lifecycle.tables import copy_rows, find_lost_units
 from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
+from tiering.model.versions import Cause, Change
 from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
+from tiering.recovery.plan.range_facts import RangePlan, Step
 from tiering.recovery.plan.reconcile import LakeObject, find_renumbered_column, parse_hot_trash
-from tiering.recovery.reconcile import files, missing, reopened, untiered
-from tiering.recovery.reconcile.lake import DatasetObjects
-from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun
+from tiering.recovery.reconcile import files, missing, reopened, steps
+from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun, SavedRows
+from tiering.recovery.reconcile.survey import RangeSurvey
 from tiering.recovery.stores.postgres import count_rows, trash_tables
 from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import column_history, known_columns, put_columns
-from tiering.stores.ledger.reconciliation import read_install_time
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
@@ -45,9 +47,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import map_errors
 from tiering.stores.postgres.late_rows import return_rows
 from tiering.stores.postgres.rows.children import count_child_rows
-
-CLOCK_SKEW = timedelta(seconds=1)
-"""The tolerance for comparisons with S3 timestamps, which are in whole seconds."""
 
 
 class TableReconcileRun(ReconcileRun):
@@ -73,25 +72,31 @@ class TableReconcileRun(ReconcileRun):
             )
         return has_table
 
-    def repair(self, objects: DatasetObjects) -> None:
-        """Recover each time range's rows from old copies and from S3, and correct Tiering's metadata to match."""
-        untiered.repair_untiered_units(self, objects)
-        retired = _retired_tables(self)
-        unsettled = objects.units_to_repair()
+    def repair(self, survey: RangeSurvey) -> dict[datetime, RangePlan]:
+        """Apply the plan of each time range, and return the plans."""
+        objects = survey.objects
+        plans = {begin: survey.plan(begin) for begin in survey.unsettled}
+        changed = [begin for begin, plan in plans.items() if plan.step is not Step.KEEP]
         # A new ledger must have the files' field ids before the warm tables are created and the files are read.
         if not self.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in self.found):
-            unknown_objects = []
-            for begin in unsettled:
-                unknown_objects += objects.unknown_objects(begin)
-            files.seed_columns(self, unknown_objects)
-        if (retired or unsettled) and not self.dry_run:
+            files.seed_columns(self, [file for begin in plans for file in objects.unknown_objects(begin)])
+        for begin in changed:
+            if plans[begin].step is Step.REVERT_UNTIER:
+                steps.revert_untier(survey, begin, plans[begin])
+            elif plans[begin].step is Step.DROP:
+                _drop_copy(survey, begin, plans[begin])
+        retired = _retired_tables(self, plans.values())
+        if (retired or changed) and not self.dry_run:
             install_dataset(self.stores, self.dataset)
 
         # A hot database that was restored has partitions again for units that the ledger has as warm or cold.
         _convert_to_late_rows(self, set(self.units) - set(self.moving))
         _resolve_overlaps(self)
-        for begin in unsettled:
-            _repair_cold_unit(self, objects, begin)
+        for begin in changed:
+            if plans[begin].step not in (Step.REVERT_UNTIER, Step.DROP):
+                plans[begin] = _replace_copy(survey, begin)
+        for begin, plan in plans.items():
+            steps.report_doubt(survey, survey.unit(begin), plan)
         for record in find_lost_units(self.stores, self.units.values()):
             text = f"{record.location} was dropped or emptied; restore it from a backup under this name"
             self.report_loss(record.unit, record.row_count, text)
@@ -100,37 +105,43 @@ class TableReconcileRun(ReconcileRun):
         if self.is_ahead(HOT_POSTGRES):
             # The abandoned history may have committed these rows' moves without retiring their sealed tables.
             row_count += _count_rows(self, partitions.sealed_parent(self.dataset.name))
-
-        # A unit's object has the rows of all moves up to its own, so only the trash of later moves must return.
-        needed_tables = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
-        for _, unit, _ in retired:
-            # The open move would retire its rows under a name that the abandoned history has already used.
-            self.cancel_move(unit)
-        if not self.dry_run:
-            # Repeated for the units that were just taken back, and for those whose retired rows are about to return.
-            moved_begins = set(self.units) - set(self.moving)
-            returning_begins = {unit.begin for _, unit, table in retired if table in needed_tables}
-            _convert_to_late_rows(self, moved_begins | returning_begins)
-        # The latest table comes first, and keys that are already there are skipped, so a row's newest version wins.
-        for _, unit, table in retired:
-            _restore_retired_rows(self, unit, table, is_needed=table in needed_tables)
-        reopened.restore_removed_versions(self, partial(reopened.insert_missing_rows, self))
+        _return_retired_rows(self, retired, plans)
+        for plan in plans.values():
+            reopened.restore_removed_versions(self, plan, partial(reopened.insert_missing_rows, self))
         _keep_delete_trash(self)
-        missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
+        missing.compare_row_counts(survey, row_count + self.given_back)
 
         if self.found:
             # An update records its trash before it has a row for it, and its undo needs the record in either case.
             waiting_items = self.stores.ledger.trash(self.dataset.name)
             of_updates = {item.location for item in waiting_items if has_updated_rows(item.location)}
-            for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)):
+            for store, database in ((TrashStore.HOT, self.stores.hot), (TrashStore.WARM, self.stores.warm)):
                 with database.transaction("list", "trashed tables", read_only=True) as connection:
                     self.correct_trash(store, trash_tables(connection).__contains__, of_updates)
-        if unsettled and not self.dry_run:
+        if changed and not self.dry_run:
             install_dataset(self.stores, self.dataset)  # an object may have brought a column
         if not self.dry_run and not is_dropped(self.stores, self.dataset):
-            has_unseen_rows = bool(unsettled) or not self.stores.is_one_database
+            has_unseen_rows = bool(changed) or not self.stores.is_one_database
             layout = read_table_layout(self.stores, self.dataset)
             layout.reconcile_late_guard(self.stores, has_unseen_rows=has_unseen_rows)
+        return plans
+
+    def list_unknown_saved_rows(self) -> dict[datetime, SavedRows]:
+        """Find the tables in the hot database that unrecorded moves, deletes and updates kept for undo."""
+        saved: dict[datetime, SavedRows] = defaultdict(SavedRows)
+        for name in _list_trash_tables(self):
+            if (TrashStore.HOT, name) in self.trashed:
+                continue
+            if origin := parse_hot_trash(self.dataset, name):
+                saved[origin[1].begin].move_ids.add(origin[0])
+            elif origin := _parse_correction_trash(self.dataset, name):
+                saved[origin[1].begin].correction_ids.add(origin[0])
+        return saved
+
+    def count_unmoved_rows(self, unit: Unit) -> int:
+        """Count a time range's rows in the hot table and in the tables that wait to be moved."""
+        parents = partitions.hot_parent(self.dataset), partitions.sealed_parent(self.dataset.name)
+        return sum(_count_rows(self, parent, unit) for parent in parents)
 
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Record a Parquet file's unknown columns as dropped, so that new columns cannot reuse their field IDs."""
@@ -165,9 +176,9 @@ class TableReconcileRun(ReconcileRun):
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
         """Detach a time range's table from the warm tier, and keep it until the cleanup job deletes it."""
         table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
-        self.put_in_trash(connection, unit, "warm", table, partitions.size_bytes(connection, table))
+        self.put_in_trash(connection, unit, TrashStore.WARM, table, partitions.size_bytes(connection, table))
 
-    def take_back_warm(self, untier: MoveRecord) -> bool:
+    def take_back_warm(self, untier: MoveRecord, change: Change) -> bool:
         """Reattach the warm table that `tiering untier` had set aside; return False if that table no longer exists."""
         stores = self.stores
         unit = untier.unit
@@ -180,7 +191,7 @@ class TableReconcileRun(ReconcileRun):
                     UnitRecord(unit, Tier.HOT, "", is_compressed=False, row_count=0, size_bytes=0), copy=table
                 )
                 record = kind_of(self.dataset).undo.reinstate(context, connection, plan, unit)
-                stores.ledger.put_unit(connection, record)
+                stores.ledger.put_unit(connection, record, change)
             self.reload_unit(unit)
         return table is not None
 
@@ -219,48 +230,30 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
                 None,
                 "its rows became late rows (rows that wait to be merged with the moved rows), because it "
                 "overlapped an older time range",
+                Change(Cause.REPLACE),
             )
 
 
-def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> None:
-    """Repair a time range whose Parquet file is missing, or that has a Parquet file that Tiering has no record of."""
+def _drop_copy(survey: RangeSurvey, begin: datetime, plan: RangePlan) -> None:
+    unit = survey.unit(begin)
+    steps.report_doubt(survey, unit, plan)
+    if begin in survey.run.units:
+        survey.run.replace_unit(unit, None, "has no moved rows any more", Change(Cause.REPLACE))
+
+
+def _replace_copy(survey: RangeSurvey, begin: datetime) -> RangePlan:
+    """Put the copy that a time range's plan names into use, or else what is left of its rows. Return the plan."""
+    run = survey.run
+    plan = steps.switch_copy(survey, begin)
     record = run.units.get(begin)
-    if record is None or not objects.is_missing(record):
-        # An unknown object may have the very changes that a restore was meant to remove. It is taken back only if the
-        # hot database was not restored, or has no version of these rows.
-        if run.is_ahead(HOT_POSTGRES) or (record is None and _is_unknown_to_database(run, objects, begin)):
-            objects.take_successor(begin)
-        return
-
-    # The object is missing. The replacement that matches the hot database's point in time is tried first: a later
-    # object if that database is ahead, and otherwise the same rows from a compacted file.
-    if run.is_ahead(HOT_POSTGRES) and objects.take_successor(begin):
-        return
-    if objects.take_from_compacted(record) or objects.take_successor(begin) or missing.return_to_trash(run, record):
-        return
-
-    # Hot rows in this range are the unit's own only if the database is from before its move. Otherwise they are late.
-    was_hot = run.was_hot(HOT_POSTGRES, record.unit)
-    row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
-    missing.handle_lost_object(
-        run, objects, record, row_count, lambda: run.replace_unit(record.unit, None, "is hot again")
-    )
-
-
-def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> bool:
-    """Return whether a Parquet file that Tiering has no record of can safely become a time range's current copy.
-
-    This is safe if the hot table has no rows in that time range, or if Tiering's metadata tables were installed after
-    the file was written.
-    """
-    latest = objects.of_unit(begin)[0]
-    with run.transaction() as connection:
-        installed_at = read_install_time(connection)
-    if installed_at is None or installed_at > objects.listed[latest.location].modified_at + CLOCK_SKEW:
-        # The ledger was installed after the object was written, so this is a new database and not a restored one.
-        return True
-    parents = partitions.hot_parent(run.dataset), partitions.sealed_parent(run.dataset.name)
-    return not any(_count_rows(run, parent, latest.unit) for parent in parents)
+    if plan.step is Step.DROP:
+        _drop_copy(survey, begin, plan)
+    elif plan.step is Step.FALL_BACK and record:
+        # Hot rows are the unit's own only if the database is from before its move. Otherwise they are late rows.
+        row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if plan.was_hot else 0
+        make_hot = partial(run.replace_unit, record.unit, None, "is hot again")
+        missing.handle_lost_object(run, survey.objects, record, row_count, make_hot)
+    return plan
 
 
 def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
@@ -290,7 +283,7 @@ def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
         # The name is recorded before the table gets it, so a crash cannot leave trash that the ledger does not know.
         with run.transaction() as connection:
             trash = run.trash_name(connection, unit)
-            run.put_in_trash(connection, unit, "hot", trash)
+            run.put_in_trash(connection, unit, TrashStore.HOT, trash)
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", unit.name, lock_timeout_ms=LOCK_WAIT_MS) as hot:
             parent = partitions.parent_table(hot, part.name) or ""
@@ -301,35 +294,60 @@ def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
             partitions.rename_table(hot, part.name, trash)
 
 
-def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
-    """List the old tables in the hot database that may hold the only copy of their rows, newest first.
-
-    They were set aside by moves that Tiering's metadata has no record of, or that were undone. Each item is (move ID,
-    time range, table name).
-    """
-    undone = run.undone_sources(HOT_POSTGRES)
+def _list_trash_tables(run: ReconcileRun) -> list[str]:
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
-        names = [name for name in trash_tables(connection) if ("hot", name) not in run.trashed or name in undone]
+        return sorted(trash_tables(connection))
+
+
+def _parse_correction_trash(dataset: Dataset, table: str) -> tuple[int, Unit] | None:
+    return parse_hot_trash(dataset, table, "deleted") or parse_hot_trash(dataset, table, "updated")
+
+
+def _returned_move_ids(plans: Iterable[RangePlan]) -> set[int]:
+    move_ids: set[int] = set()
+    for plan in plans:
+        move_ids.update(plan.returned_move_ids, *(version.returned_move_ids for version in plan.repeats))
+    return move_ids
+
+
+def _retired_tables(run: ReconcileRun, plans: Iterable[RangePlan]) -> list[tuple[int, Unit, str]]:
+    """List the old tables in the hot database that the ledger does not know or that the plans need, newest first.
+
+    Each item is (move ID, time range, table name).
+    """
+    needed_ids = _returned_move_ids(plans)
     retired_tables = []
-    for name in names:
-        if origin := parse_hot_trash(run.dataset, name):
-            move_id, unit = origin
-            retired_tables.append((move_id, unit, name))
+    for name in _list_trash_tables(run):
+        origin = parse_hot_trash(run.dataset, name)
+        if origin and ((TrashStore.HOT, name) not in run.trashed or origin[0] in needed_ids):
+            retired_tables.append((*origin, name))
     return sorted(retired_tables, reverse=True)
+
+
+def _return_retired_rows(
+    run: ReconcileRun, retired: Sequence[tuple[int, Unit, str]], plans: Mapping[datetime, RangePlan]
+) -> None:
+    """Copy the rows that the plans need from these tables back to the hot table, and schedule the tables' cleanup."""
+    needed_ids = _returned_move_ids(plans.values())
+    for _, unit, _ in retired:
+        # The open move would retire its rows under a name that the abandoned history has already used.
+        run.cancel_move(unit)
+    if not run.dry_run:
+        # Repeated for the units that were just taken back, and for those whose retired rows are about to return.
+        returning_begins = {unit.begin for move_id, unit, _ in retired if move_id in needed_ids}
+        _convert_to_late_rows(run, (set(run.units) - set(run.moving)) | returning_begins)
+    # The latest table comes first, and keys that are already there are skipped, so a row's newest version wins.
+    for move_id, unit, table in retired:
+        _restore_retired_rows(run, unit, table, is_needed=move_id in needed_ids)
 
 
 def _keep_delete_trash(run: ReconcileRun) -> None:
     """Schedule the cleanup of tables that unrecorded deletes and updates kept for undo. Their rows are not restored."""
-    with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
-        names = sorted(name for name in trash_tables(connection) if ("hot", name) not in run.trashed)
-    for name in names:
-        origin = parse_hot_trash(run.dataset, name, "deleted") or parse_hot_trash(run.dataset, name, "updated")
-        if origin is None:
-            continue
-        _, unit = origin
-        if run.report_repair(unit, f"kept {name} for two weeks"):
+    for name in _list_trash_tables(run):
+        origin = None if (TrashStore.HOT, name) in run.trashed else _parse_correction_trash(run.dataset, name)
+        if origin and run.report_repair(origin[1], f"kept {name} for two weeks"):
             with run.transaction() as connection:
-                run.put_in_trash(connection, unit, "hot", name)
+                run.put_in_trash(connection, origin[1], TrashStore.HOT, name)
 
 
 def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:
@@ -347,7 +365,7 @@ def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_neede
             _return_rows(run, hot, table, columns)
     # The table is recorded only after its rows are back. Until then, the next run finds it and copies them again.
     with run.transaction() as connection:
-        run.put_in_trash(connection, unit, "hot", table)
+        run.put_in_trash(connection, unit, TrashStore.HOT, table)
         append_audit(
             connection, run.actor, RETURNED_ROWS_ACTION, unit.dataset, unit.begin, {"table": table, "row_count": count}
         )

@@ -13,7 +13,6 @@ from tiering.lifecycle.plan import HOT_POSTGRES
 from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Reconciled
 from tiering.recovery.reconcile.api import EraseAgain, run_reconciliation
-from tiering.recovery.reconcile.missing import WOULD_RETURN
 from tiering.stores.ledger.marks import read_newest_mark_time
 from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.opening import Stores
@@ -48,8 +47,7 @@ def reconcile_after_failover(stores: Stores, now: datetime, actor: str, erase_ag
         return erasures
 
     forecast = run_reconciliation(stores, now, actor, note_erasures, dry_run=True)
-    # A dry run does not count the rows that a superseded copy lacks.
-    if forecast.losses or erasures or any(repair.text == WOULD_RETURN for repair in forecast.repairs):
+    if forecast.losses or erasures or any(repair.may_lose_rows for repair in forecast.repairs):
         log.warning("not reconciled after the failover, because that may lose or erase rows")
         return None
     result = run_reconciliation(stores, now, actor, erase_again)

@@ -14,7 +14,8 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model.marks import SEQUENCES, Divergence, Horizons, Mark, MarkState, horizons_to_json
+from tiering.model.marks import SEQUENCES, VERSIONS_PER_MARK, Divergence, Horizons, Mark, MarkState, horizons_to_json
+from tiering.stores.ledger import versions
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, map_errors
 
 # A divergence's `since` is the last settlement at the time it was seen. A new settlement therefore ends all of them
@@ -39,6 +40,9 @@ _LAST_IDS_AND_ROW_COUNTS = f"""
             FROM unnest(%s::text[]) AS name),
            (SELECT json_object_agg(dataset, row_count)
             FROM (SELECT dataset, sum(row_count)::bigint AS row_count FROM tiering.unit GROUP BY dataset) sums)"""
+
+_NEWEST_VERSIONS = f"SELECT {versions.AS_JSON} FROM tiering.unit_version ORDER BY number DESC LIMIT %s"
+_CHANGING = "SELECT dataset, begin_at FROM tiering.move WHERE state = 'VERIFIED' AND transition = 'delete'"
 
 
 def _fetch_rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
@@ -111,17 +115,27 @@ def chain_links(ledger: Postgres, positions: Iterable[int]) -> dict[int, tuple[s
     return {position: (digest, at) for position, digest, at in _fetch_rows(ledger, statement, list(positions))}
 
 
-def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
+def add_mark(
+    ledger: Postgres, token: str, datasets: Iterable[str], *, copies_everything: bool = False
+) -> tuple[Mark, list[dict[str, Any]]]:
     """Create and commit the next high-water mark, which is a counter that lets Tiering notice a later restore.
 
     The mark also notes how far each dataset has been moved, and the last IDs in use. These are read after the mark's
     number is allocated, so they cover all earlier marks.
+
+    Returns:
+        The mark, and the versions of time ranges that the bucket must get before it.
     """
     with ledger.transaction("add", "a high-water mark") as connection:
-        number = fetch_value(connection, "INSERT INTO tiering.mark (token) VALUES (%s) RETURNING number", (token,))
+        statement = f"INSERT INTO tiering.mark (token, term) VALUES (%s, {versions.TERM}) RETURNING number"
+        number = fetch_value(connection, statement, (token,))
         horizons = fetch(connection, _HORIZONS, (list(datasets),))
         [(last_ids, row_counts)] = fetch(connection, _LAST_IDS_AND_ROW_COUNTS, (list(SEQUENCES),))
-        return Mark(number, token, dict(horizons), last_ids, row_counts or {})
+        # In this order, a correction that commits meanwhile is in at least one of the two lists.
+        changing = fetch(connection, _CHANGING)
+        newest = [document for (document,) in fetch(connection, _NEWEST_VERSIONS, (VERSIONS_PER_MARK,))]
+        mark = Mark(number, token, dict(horizons), last_ids, row_counts or {}, newest, changing)
+        return mark, versions.list_uncopied(connection, is_everything=copies_everything)
 
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:

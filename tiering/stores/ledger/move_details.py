@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
+from enum import StrEnum
 from typing import Annotated, Any, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
@@ -49,6 +50,13 @@ _KEYS = {
     "mark_number": "mark",
 }
 """The stored JSON key of each attribute whose name differs from its key. SQL statements use the keys."""
+
+
+class Remedy(StrEnum):
+    """A command that fixes one reason why moves were blocked (quarantined), and lets those moves continue."""
+
+    CONVERT = "convert"
+    RESOLVE_CONFLICTS = "conflicts"
 
 
 class SupersededCopy(BaseModel):
@@ -94,12 +102,16 @@ class MoveDetails(DetailsRecord):
 
     is_checked: bool = False
     """Whether the data quality check has passed or was overridden."""
+    checked_count: int | None = None
+    """The number of rows that the data quality check read. For a merge, these are only the newly written rows."""
     has_validation: bool = False
     """Whether the data quality check has stored a validation result."""
     is_copied_at_check: bool | None = None
     """Whether the check step already made the copy. The copy step clears this, so that a retry copies again."""
     resume_state: State | None = None
     """The state in which a move that failed a check continues, once the user has run `tiering release UNIT`."""
+    remedy: Remedy | None = None
+    """The command that releases this move from its quarantine once it has fixed the cause."""
     is_unequal: bool = False
     """Whether the move was stopped (quarantined) because the new copy differs from its source."""
     superseded: SupersededCopy | None = None

@@ -25,13 +25,6 @@ def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
     return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
 
 
-def written_files(connection: Connection, dataset: str) -> dict[int, str]:
-    """Like `committed_targets`, but without changes of the storage class, whose target is a file that existed."""
-    statement = """SELECT move_id, target FROM tiering.move
-                   WHERE dataset = %s AND state <> ALL(%s) AND target ~ %s AND target <> source"""
-    return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
-
-
 def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], bool]:
     """Return every old copy that a dataset's moves have replaced, and whether the copy has been deleted.
 
@@ -41,6 +34,11 @@ def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], 
     return {
         (store, location): is_reclaimed for store, location, is_reclaimed in fetch(connection, statement, (dataset,))
     }
+
+
+def read_trash_move_ids(connection: Connection, dataset: str) -> dict[str, int]:
+    """Return the ID of the move that left each old copy of a dataset, by location. Deleted copies are included."""
+    return dict(fetch(connection, "SELECT location, move_id FROM tiering.trash WHERE dataset = %s", (dataset,)))
 
 
 def erased_objects(connection: Connection, dataset: str) -> set[str]:
@@ -54,26 +52,6 @@ def first_sources(connection: Connection, dataset: str) -> set[str]:
     statement = """SELECT location FROM tiering.trash t JOIN tiering.move USING (move_id)
                    WHERE t.dataset = %s AND transition = %s"""
     return {location for (location,) in fetch(connection, statement, (dataset, Transition.HOT_TO_WARM))}
-
-
-def undone_sources(connection: Connection, dataset: str) -> set[str]:
-    """Return the locations of the old copies whose rows an undo has put back into the hot tier.
-
-    A location is omitted if a later move has taken the rows again.
-    """
-    statement = """
-        SELECT location FROM tiering.trash t JOIN tiering.move m USING (move_id)
-        WHERE t.dataset = %s AND m.details ? 'undone' AND (store = 'hot' OR starts_with(location, 'hot:'))
-          AND m.transition <> 'delete'
-          AND NOT (m.transition = 'hot-to-warm' AND m.details ? 'key')  -- a direct export returns to the warm tier
-          AND NOT EXISTS (SELECT FROM tiering.move later
-                          WHERE (later.dataset, later.begin_at) = (m.dataset, m.begin_at) AND later.move_id > m.move_id
-                            AND later.transition = ANY(%s) AND later.state <> ALL(%s)
-                            AND (later.transition = 'untier' OR NOT later.details ? 'undone'))"""
-    transitions = [
-        str(kind) for kind in (Transition.HOT_TO_WARM, Transition.MERGE, Transition.EXPIRE, Transition.UNTIER)
-    ]
-    return {location for (location,) in fetch(connection, statement, (dataset, transitions, _OPEN))}
 
 
 def read_install_time(connection: Connection) -> datetime | None:

@@ -5,19 +5,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from typing import Any, Generic, TypedDict, TypeVar
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.model.buckets import is_object_url
-from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_location import DocumentLocation, Side
+from tiering.model.versions import Cause, Change
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.ledger import move_details
-from tiering.stores.ledger.move_details import DetailsRecord, MoveDetails, SupersededCopy
+from tiering.stores.ledger.move_details import DetailsRecord, MoveDetails, Remedy, SupersededCopy
 
 OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
@@ -26,11 +26,14 @@ UNUSUAL_KEEP = timedelta(weeks=2)
 """How long to keep removed rows that an operator should review, such as those of an unusually large expiry."""
 
 
-class Remedy(Enum):
-    """A command that fixes one reason why moves were blocked (quarantined), and lets those moves continue."""
+class TrashStore(StrEnum):
+    """The system that holds an old copy of data. HOT and WARM are the PostgreSQL databases."""
 
-    CONVERT = "tiering convert"
-    RESOLVE_CONFLICTS = CONFLICTS_COMMAND
+    HOT = "hot"
+    WARM = "warm"
+    LAKE = "lake"
+    DOCUMENTS = "documents"
+    FILES = "files"
 
 
 class MoveKind(Enum):
@@ -53,6 +56,20 @@ class MoveKind(Enum):
     CONVERT = auto()
     REOPEN = auto()
 
+
+_CAUSES = {
+    MoveKind.HOT_TO_WARM: Cause.MOVE,
+    MoveKind.HOT_TO_COLD: Cause.MOVE,
+    MoveKind.WARM_TO_COLD: Cause.STORE,
+    MoveKind.COMPRESS: Cause.STORE,
+    MoveKind.ARCHIVE: Cause.STORE,
+    MoveKind.EXPIRE: Cause.EXPIRE,
+    MoveKind.UNTIER: Cause.UNTIER,
+    MoveKind.DELETE: Cause.DELETE,
+    MoveKind.UPDATE: Cause.UPDATE,
+    MoveKind.CONVERT: Cause.CONVERT,
+    MoveKind.REOPEN: Cause.REOPEN,
+}
 
 Record = TypeVar("Record", bound=DetailsRecord)
 
@@ -128,13 +145,18 @@ class MoveRecord:
         """The type of move under which this move is reported and undone. Every move to S3 counts as warm-to-cold."""
         return Transition.WARM_TO_COLD if self.kind is MoveKind.HOT_TO_COLD else self.transition
 
-    def awaits(self, remedy: Remedy) -> bool:
-        """Return whether this move is blocked by a problem that the `remedy` command fixes.
+    @property
+    def change(self) -> Change:
+        """What the commit of this move records in the history of its time range."""
+        kind = self.kind
+        if kind is MoveKind.MERGE:
+            return Change(Cause.MERGE, self.move_id, added_count=self.details.checked_count)
+        hot_mark = self.reopen.hot_mark_number if kind is MoveKind.REOPEN else 0
+        return Change(_CAUSES[kind], self.move_id, hot_mark=hot_mark)
 
-        Only the problem's message is stored, so this checks whether the message mentions the command. A false match is
-        harmless, because the move repeats the failed step when it continues.
-        """
-        return remedy.value in self.problem
+    def awaits(self, remedy: Remedy) -> bool:
+        """Return whether this move is blocked by a problem that the `remedy` command may fix."""
+        return self.details.remedy is remedy
 
     def has_reached(self, state: State) -> bool:
         """Return whether the move is at or past `state`; always False for a quarantined move."""
@@ -187,16 +209,21 @@ class TrashRecord:
     move_id: int
     dataset: str
     begin: datetime
-    store: str
+    store: TrashStore
     location: str
     size_bytes: int
     trashed_at: datetime
     keep_until: datetime | None = None
 
+    @classmethod
+    def from_row(cls, row: Sequence[Any]) -> TrashRecord:
+        """Convert a row of `tiering.trash` whose columns are in the order of the fields."""
+        return cls(row[0], row[1], row[2], row[3], TrashStore(row[4]), *row[5:])
+
     @property
     def document_location(self) -> DocumentLocation | None:
         """The parsed location; None unless the copy is in MongoDB."""
-        return DocumentLocation.parse(self.location) if self.store == "documents" else None
+        return DocumentLocation.parse(self.location) if self.store == TrashStore.DOCUMENTS else None
 
     @property
     def is_in_hot_mongo(self) -> bool:

@@ -14,7 +14,8 @@ from datetime import datetime
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import State, Transition, Unit
+from tiering.model import State, Tier, Transition, Unit
+from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import LEASE_SPACE
 from tiering.stores.ledger.move_details import (
     CorrectionDetails,
@@ -23,8 +24,9 @@ from tiering.stores.ledger.move_details import (
     MoveDetails,
     UpdateDetails,
 )
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, UnitRecord
 from tiering.stores.ledger.units import read_unit
+from tiering.stores.ledger.versions import append_version, next_mark_number
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
 _OPEN = [str(state) for state in OPEN_STATES]
@@ -240,6 +242,11 @@ def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int)
                    UPDATE tiering.trash SET keep_until = NULL
                    WHERE reclaimed_at IS NULL AND move_id IN (TABLE restored)"""
     execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.correction.number))
+    if move.kind is MoveKind.DELETE and move.details.superseded:
+        lock_unit_record(connection, move.unit)
+        # The hot database has the rows by now, so it has them with every later mark.
+        change = Change(Cause.UNDO_DELETE, move.move_id, hot_mark=next_mark_number(connection))
+        append_version(connection, move.unit, change)
 
 
 def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: int) -> None:
@@ -262,33 +269,40 @@ def cancel_move(connection: Connection, unit: Unit) -> None:
     execute(connection, statement, (unit.dataset, unit.begin, _OPEN))
 
 
-def forget_unit(connection: Connection, unit: Unit) -> None:
-    """Delete the record of a moved time range after its rows have returned to the hot tier."""
-    execute(connection, "DELETE FROM tiering.unit WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
+def forget_unit(connection: Connection, unit: Unit, change: Change) -> None:
+    """Delete the record of a moved time range that is now hot or empty, and append that version."""
+    statement = "DELETE FROM tiering.unit WHERE dataset = %s AND begin_at = %s"
+    if execute(connection, statement, (unit.dataset, unit.begin)):
+        append_version(connection, unit, change, is_forgotten=True)
 
 
-def delete_unit(connection: Connection, unit: Unit) -> None:
+def delete_unit(connection: Connection, unit: Unit, change: Change) -> None:
     """Delete the record of an empty time range, together with any unfinished move of it, which could never finish."""
     cancel_move(connection, unit)
-    forget_unit(connection, unit)
+    forget_unit(connection, unit, change)
 
 
-def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
+def recount_unit(connection: Connection, unit: Unit, row_count: int, change: Change) -> None:
     """Update the number of documents in a warm time range. If the number is 0, delete the range's record."""
     if row_count == 0:
-        delete_unit(connection, unit)
+        delete_unit(connection, unit, change)
     else:
-        set_document_count(connection, unit, row_count)
+        set_document_count(connection, unit, row_count, change)
 
 
-def set_document_count(connection: Connection, unit: Unit, row_count: int) -> None:
+def set_document_count(connection: Connection, unit: Unit, row_count: int, change: Change) -> None:
     """Update the number of documents in a warm time range, and clear its recorded checksum, which is now out of
     date.
     """
+    before = lock_unit_record(connection, unit)
+    if before is None or before.tier is not Tier.WARM:
+        return
     execute(
         connection,
         """UPDATE tiering.unit SET row_count = %s, fingerprint = NULL, changed_at = clock_timestamp(),
                   size_bytes = size_bytes * %s / greatest(row_count, 1)
-           WHERE dataset = %s AND begin_at = %s AND tier = 'warm'""",
+           WHERE dataset = %s AND begin_at = %s""",
         (row_count, row_count, unit.dataset, unit.begin),
     )
+    if row_count != before.row_count:
+        append_version(connection, unit, change)

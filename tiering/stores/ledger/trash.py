@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Transition, Unit
-from tiering.stores.ledger.records import TrashRecord
+from tiering.stores.ledger.records import TrashRecord, TrashStore
 from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
@@ -40,7 +40,7 @@ def lock_items(connection: Connection, items: Sequence[TrashRecord]) -> list[Tra
     )
     # Whole records are compared: a location that was trashed again keeps its id, but has a new undo window.
     expected_items = set(items)
-    return [item for row in rows if (item := TrashRecord(*row)) in expected_items]
+    return [item for row in rows if (item := TrashRecord.from_row(row)) in expected_items]
 
 
 def lock_unit_trash(connection: Connection, unit: Unit) -> list[TrashRecord]:
@@ -51,7 +51,7 @@ def lock_unit_trash(connection: Connection, unit: Unit) -> list[TrashRecord]:
             ORDER BY trash_id FOR UPDATE""",
         (unit.dataset, unit.begin),
     )
-    return [TrashRecord(*row) for row in rows]
+    return [TrashRecord.from_row(row) for row in rows]
 
 
 def field_ids(connection: Connection, item: TrashRecord) -> dict[str, int]:
@@ -68,21 +68,27 @@ def mark_reclaimed(connection: Connection, item: TrashRecord, actor: str) -> Non
     append_audit(connection, actor, "reclaim", item.dataset, item.begin, details)
 
 
-def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone: bool) -> None:
+def set_reclaimed(connection: Connection, store: TrashStore, location: str, *, is_gone: bool) -> None:
     """Record whether an old copy that was kept for undo has been permanently deleted."""
     statement = """UPDATE tiering.trash SET reclaimed_at = CASE WHEN %s THEN clock_timestamp() END
                    WHERE store = %s AND location = %s AND (reclaimed_at IS NULL) = %s"""
     execute(connection, statement, (is_gone, store, location, is_gone))
 
 
-def set_size(connection: Connection, store: str, location: str, size_bytes: int) -> None:
+def set_size(connection: Connection, store: TrashStore, location: str, size_bytes: int) -> None:
     """Update the recorded size of an old copy kept for undo, after more rows have been added to it."""
     statement = "UPDATE tiering.trash SET size_bytes = %s WHERE store = %s AND location = %s"
     execute(connection, statement, (size_bytes, store, location))
 
 
 def put_in_trash(
-    connection: Connection, unit: Unit, store: str, location: str, size_bytes: int, now: datetime, kept: timedelta
+    connection: Connection,
+    unit: Unit,
+    store: TrashStore,
+    location: str,
+    size_bytes: int,
+    now: datetime,
+    kept: timedelta,
 ) -> None:
     """Record data as an old copy that the cleanup job may delete after the period `kept`.
 
@@ -97,7 +103,7 @@ def put_in_trash(
     )
 
 
-def forget_trash(connection: Connection, store: str, location: str) -> None:
+def forget_trash(connection: Connection, store: TrashStore, location: str) -> None:
     """Remove a copy from the list of old copies awaiting deletion (the trash), because it is the valid copy again."""
     execute(connection, "DELETE FROM tiering.trash WHERE store = %s AND location = %s", (store, location))
 
@@ -123,7 +129,7 @@ def lock_newest_matching(connection: Connection, dataset: str, pattern: str, sin
     return location
 
 
-def is_in_trash(connection: Connection, store: str, location: str) -> bool:
+def is_in_trash(connection: Connection, store: TrashStore, location: str) -> bool:
     """Return whether the data at this location is an old copy that a move replaced, and that has not been deleted
     yet.
     """
@@ -146,7 +152,7 @@ def find_superseded_file(connection: Connection, unit: Unit, location: str) -> T
                   AND m.move_id >= t.move_id AND m.transition = %s AND m.state IN ('COMMITTED', 'RECLAIMED'))""",
         (location, unit.dataset, unit.begin, Transition.CORRECTION.value),
     )
-    return TrashRecord(*row) if row else None
+    return TrashRecord.from_row(row) if row else None
 
 
 def count_collection_items(connection: Connection, collection: str) -> int:

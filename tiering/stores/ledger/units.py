@@ -21,6 +21,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Move, Plan, Policies, State, StorageClass, Tier, Transition, Unit
 from tiering.model.holds import Hold
+from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import LEASE_SPACE, Lock
 from tiering.stores.ledger.holds import list_holds
 from tiering.stores.ledger.kept_ranges import require_not_kept
@@ -30,10 +31,12 @@ from tiering.stores.ledger.records import (
     MoveRecord,
     MoveUpdate,
     TrashRecord,
+    TrashStore,
     UnitRecord,
     fingerprint_from_json,
     fingerprint_to_json,
 )
+from tiering.stores.ledger.versions import append_version
 from tiering.stores.postgres.connection import (
     Postgres,
     execute,
@@ -49,6 +52,8 @@ Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
 _MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, state, source, target, details,
     row_count, bytes_before, bytes_after, checkpoints_passed, stage_seconds, problem, forced_because, lease_epoch"""
 TRASH_COLUMNS = "trash_id, move_id, dataset, begin_at, store, location, size_bytes, trashed_at, keep_until"
+
+_UNEXPLAINED = Change(Cause.REPLACE)
 
 # Calling an enum is slow enough to show when listing thousands of units.
 _TIERS = {str(tier): tier for tier in Tier}
@@ -290,10 +295,11 @@ class Ledger:
             records = read_units(connection, dataset, begin)
         return records[0] if records else None
 
-    def put_unit(self, connection: Connection, record: UnitRecord) -> None:
-        """Insert or update the record of where a time range is stored, in the caller's transaction.
+    def put_unit(self, connection: Connection, record: UnitRecord, change: Change = _UNEXPLAINED) -> None:
+        """Insert or update the record of where a time range is stored, and append its new version.
 
-        The recorded minimum and maximum keys are kept only if the range's Parquet file is unchanged.
+        This runs in the caller's transaction. The recorded minimum and maximum keys are kept only if the range's
+        Parquet file is unchanged.
         """
         copy = (record.tier, record.location, record.is_compressed, record.row_count, record.size_bytes)
         fingerprint = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
@@ -313,6 +319,7 @@ class Ledger:
                    changed_at = clock_timestamp()""",
             (*astuple(record.unit), *copy, fingerprint, record.sha256 or None, record.storage_class),
         )
+        append_version(connection, record.unit, change)
 
     def has_moves(self, dataset: str) -> bool:
         """Return whether any move of a dataset was ever recorded."""
@@ -326,7 +333,7 @@ class Ledger:
         self,
         connection: Connection,
         origin: MoveRecord | Unit,
-        store: str,
+        store: TrashStore,
         location: str,
         size_bytes: int,
         at: datetime,
@@ -369,7 +376,7 @@ class Ledger:
                      AND (%(before)s::timestamptz IS NULL OR trashed_at < %(before)s) ORDER BY trash_id""",
                 {"dataset": dataset, "before": before},
             )
-        return [TrashRecord(*row) for row in rows]
+        return [TrashRecord.from_row(row) for row in rows]
 
     def place_hold(
         self,

@@ -1,0 +1,139 @@
+"""Append to and read the history of each time range, the table `tiering.unit_version`.
+
+The functions run in the caller's transaction. model/versions.py explains what a version records.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Unit
+from tiering.model.versions import CORRECTIONS, Cause, Change, Place, Version
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+
+VERSIONS_KEPT = 100
+"""How many versions of each time range the sweep keeps, besides those whose saved rows still exist."""
+
+TERM = "(SELECT coalesce(max((claim->>'epoch')::bigint), 0) FROM tiering.installation)"
+
+AS_JSON = """json_build_object(
+    'token', token, 'parent', coalesce(parent::text, ''), 'dataset', dataset, 'begin', begin_at AT TIME ZONE 'UTC',
+    'end', end_at AT TIME ZONE 'UTC', 'cause', cause, 'place', place, 'key', object_key, 'generation', generation,
+    'row_count', row_count, 'move_id', move_id, 'term', term, 'mark_number', mark_number, 'number', number,
+    'hot_mark', hot_mark, 'undone_move_ids', undone_move_ids, 'returned_move_ids', returned_move_ids)"""
+
+_APPEND = f"""
+    INSERT INTO tiering.unit_version (parent, dataset, begin_at, end_at, cause, place, object_key, generation,
+                                      row_count, move_id, term, mark_number, hot_mark, undone_move_ids,
+                                      returned_move_ids)
+    SELECT parent.token, %(dataset)s, %(begin)s, %(end)s,
+           CASE WHEN u.row_count = parent.row_count + %(added_count)s THEN 'append' ELSE %(cause)s END,
+           coalesce(u.tier, %(place)s, parent.place, 'hot'),
+           coalesce(substring(u.location FROM '/(lake/[^/]+/year=.+)$'), ''), coalesce(u.generation, 1),
+           coalesce(u.row_count, 0), %(move_id)s, {TERM}, (SELECT coalesce(max(number), 0) FROM tiering.mark),
+           %(hot_mark)s, %(undone_move_ids)s::bigint[], %(returned_move_ids)s::bigint[]
+    FROM (SELECT) AS one_row
+    LEFT JOIN tiering.unit u ON u.dataset = %(dataset)s AND u.begin_at = %(begin)s
+    LEFT JOIN (SELECT token, place, row_count FROM tiering.unit_version
+               WHERE dataset = %(dataset)s AND begin_at = %(begin)s ORDER BY number DESC LIMIT 1) AS parent ON true"""
+
+
+def append_version(
+    connection: Connection, unit: Unit, change: Change, *, is_forgotten: bool = False, is_empty: bool = False
+) -> None:
+    """Record the state that a time range has in the caller's transaction as its next version.
+
+    Call this after changing or locking the range's row in `tiering.unit`, so that no other version can get the same
+    parent. `is_forgotten` says that the row was just deleted. `is_empty` says that a range without
+    a row has lost its moved rows on purpose, if the cause does not.
+    """
+    place = None
+    if is_empty or (is_forgotten and change.cause in (*CORRECTIONS, Cause.ERASE)):
+        place = Place.EMPTY
+    elif is_forgotten or change.cause is Cause.UNDO_DELETE:
+        place = Place.HOT
+    arguments = {
+        "dataset": unit.dataset,
+        "begin": unit.begin,
+        "end": unit.end,
+        "cause": change.cause,
+        "place": place,
+        "added_count": change.added_count,
+        "move_id": change.move_id,
+        "hot_mark": change.hot_mark,
+        "undone_move_ids": list(change.undone_move_ids),
+        "returned_move_ids": list(change.returned_move_ids),
+    }
+    execute(connection, _APPEND, arguments)
+
+
+def read_versions(connection: Connection, dataset: str, begins: Collection[datetime]) -> dict[datetime, list[Version]]:
+    """Read the versions of the time ranges that start at `begins`, oldest first."""
+    statement = f"SELECT {AS_JSON} FROM tiering.unit_version WHERE dataset = %s AND begin_at = ANY(%s) ORDER BY number"
+    versions: dict[datetime, list[Version]] = defaultdict(list)
+    for (document,) in fetch(connection, statement, (dataset, list(begins))) if begins else ():
+        version = Version.from_json(document)
+        versions[version.begin].append(version)
+    return versions
+
+
+def list_returns_after(connection: Connection, dataset: str, mark_number: int) -> set[datetime]:
+    """Return the start of each time range that gave rows to the hot database after that had this high-water mark."""
+    statement = "SELECT DISTINCT begin_at FROM tiering.unit_version WHERE dataset = %s AND hot_mark > %s"
+    return {begin for (begin,) in fetch(connection, statement, (dataset, mark_number))}
+
+
+def has_version(connection: Connection, version: Version) -> bool:
+    """Return whether the ledger has this version."""
+    statement = "SELECT EXISTS (SELECT FROM tiering.unit_version WHERE number = %s AND token = %s)"
+    return bool(fetch_value(connection, statement, (version.number, version.token)))
+
+
+def read_ended_terms(connection: Connection) -> range:
+    """Return the terms from the ledger's first one up to, but without, that of its last reconciliation."""
+    statement = "SELECT coalesce(min(term), 0), coalesce(max(term) FILTER (WHERE is_settlement), 0) FROM tiering.mark"
+    [(first_term, settled_term)] = fetch(connection, statement)
+    return range(first_term, settled_term)
+
+
+def next_mark_number(connection: Connection) -> int:
+    """Return a number that only the high-water marks made from now on reach."""
+    return int(fetch_value(connection, "SELECT coalesce(max(number), 0) + 1 FROM tiering.mark"))
+
+
+def list_uncopied(connection: Connection, *, is_everything: bool = False) -> list[dict[str, Any]]:
+    """Read the versions that the bucket does not have yet, or else all of them, as JSON objects."""
+    condition = "true" if is_everything else "NOT is_copied"
+    statement = f"SELECT {AS_JSON} FROM tiering.unit_version WHERE {condition} ORDER BY number"
+    return [document for (document,) in fetch(connection, statement)]
+
+
+def mark_copied(connection: Connection, numbers: Collection[int]) -> None:
+    """Record that the bucket has these versions."""
+    # A version that is locked is being recorded by another run, which has copied it too.
+    statement = """UPDATE tiering.unit_version SET is_copied = true WHERE number IN (
+                       SELECT number FROM tiering.unit_version WHERE number = ANY(%s) AND NOT is_copied
+                       FOR UPDATE SKIP LOCKED)"""
+    execute(connection, statement, (list(numbers),))
+
+
+def prune_versions(connection: Connection) -> None:
+    """Delete the versions of each time range that are older than its newest `VERSIONS_KEPT` and than its saved rows."""
+    execute(
+        connection,
+        """DELETE FROM tiering.unit_version WHERE number IN (
+               SELECT number FROM (
+                   SELECT number, row_number() OVER newest_first AS age,
+                          bool_or(move_id > 0 AND move_id IN (SELECT move_id FROM tiering.trash
+                                                              WHERE reclaimed_at IS NULL))
+                              OVER (PARTITION BY dataset, begin_at ORDER BY number) AS is_needed
+                   FROM tiering.unit_version
+                   WINDOW newest_first AS (PARTITION BY dataset, begin_at ORDER BY number DESC)) AS aged
+               WHERE age > %s AND NOT is_needed)""",
+        (VERSIONS_KEPT,),
+    )
