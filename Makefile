@@ -220,7 +220,7 @@ engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, 
 	  tests/matrix/test_journeys.py tests/query/auto/test_tree.py tests/query/test_readable_tables.py::test_postgis_is_read_and_moved_back_unchanged \
 	  tests/backup/test_older_postgres.py::test_{a_backup_is_proven_and_restored_to_the_row,incremental_backup_is_refused_where_the_server_cannot_take_one} \
 	  tests/lifecycle/rows/test_space.py::test_pg_repack_{is_used_where_installed_and_is_no_migration,outlasts_the_owners_timeouts_but_not_an_endless_transaction} \
-	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
+	  tests/monitor/test_restore_obstacles.py tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 client: $(STAMP) ## build the wheel of tiering-client in build/
 	@$(PY) -m pip wheel --quiet --no-deps --wheel-dir build ./infra/client

@@ -187,7 +187,7 @@ def show_backups(entries: Sequence[CatalogueEntry]) -> None:
         {
             "backup": entry.backup.backup_id,
             "source": f"{entry.backup.store}/{entry.backup.source}",
-            "state": entry.reported_state.value,
+            "state": entry.label,
             "not covered": ". ".join(entry.caveats),
             "bytes": entry.backup.size_bytes,
             "stored": entry.backup.stored_bytes,

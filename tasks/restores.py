@@ -39,7 +39,7 @@ def request_restores(
     lake.require_selection(dataset, prefix)
     with open_task_stores() as stores:
         definition = planning.require_dataset(stores, dataset) if dataset else None
-        objects = lake.find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
+        objects = lake.find_restorable(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
         return lake.request_restores(stores, objects, now, owner, days=days, speed=speed)
 
 

@@ -117,6 +117,10 @@ class SettingsError(PermanentError):
     """A setting is missing or invalid."""
 
 
+class MissingLibrary(PermanentError):
+    """A PostgreSQL server cannot load the library of an extension."""
+
+
 class AccessDenied(PermanentError):
     """The server rejected the credentials, or they lack a privilege."""
 

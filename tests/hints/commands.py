@@ -52,7 +52,7 @@ _NEEDS = {
     ("recover-compose", ""): ("to", "abandon", "finish"),
     ("erase", ""): ("users", "users_file"),
     ("erase", "users"): ("reason", "dry_run", "verify"),
-    ("objects restore", ""): ("dataset", "prefix"),
+    ("objects restore", ""): ("dataset", "prefix", "backups"),
 }
 """(command, a parameter that is given, or "" for always) → parameters of which one must be given too."""
 

@@ -70,6 +70,7 @@ from .preconditions import require_preconditions as require_preconditions
 from .primary import confirm_primary as confirm_primary
 from .primary import empty_server_error as empty_server_error
 from .redis.take import take_redis_backup as take_redis_backup
+from .restore_programs import find_missing_extensions as find_missing_extensions
 from .retention import RetentionResult as RetentionResult
 from .source_inventory import compare_with_source as compare_with_source
 from .sources import MAIN as MAIN

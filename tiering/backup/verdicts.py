@@ -18,6 +18,7 @@ _INCONCLUSIVE_ERRORS = (
     errors.NotOwner,
     errors.InDeepArchive,
     errors.SettingsError,
+    errors.MissingLibrary,
     errors.StoreFull,
     errors.Unsupported,  # such as a later oplog entry that cannot be replayed
 )

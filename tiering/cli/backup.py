@@ -320,7 +320,7 @@ def _back_up_store(
     if entries:
         _update_catalogue_table(settings, catalogue)
     if problems:
-        output.notes(f"{store}/{entry.backup.source}: {entry.backup.backup_id} is {entry.state}." for entry in entries)
+        output.notes(f"{store}/{entry.backup.source}: {entry.backup.backup_id} is {entry.label}." for entry in entries)
         output.notes(problems[1:])
         raise problems[0]
     return entries
@@ -548,7 +548,7 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
         "began_at": backup.began_at, "ended_at": backup.ended_at,
         "begins": backup.begins, "ends": backup.ends, "size_bytes": backup.size_bytes,
         "stored_bytes": backup.stored_bytes, "proven_at": entry.proven_at, "problem": entry.problem,
-        "not_compared": entry.not_compared,
+        "not_compared": entry.not_compared, "unread": entry.unread,
         **{fact: backup.facts[fact] for fact in ("consistency", "left_out") if fact in backup.facts},
     }  # fmt: skip
 
@@ -573,7 +573,7 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table
     headers = ["store", "source", "backup", "state", "size", "stored", "age", "parent", "problem"]
     rows = [
         (
-            entry.backup.store, entry.backup.source, entry.backup.backup_id, entry.reported_state,
+            entry.backup.store, entry.backup.source, entry.backup.backup_id, entry.label,
             format_bytes(entry.backup.size_bytes), format_bytes(entry.backup.stored_bytes),
             _format_age(now - entry.backup.ended_at), entry.backup.parent_id or "", entry.problem,
         )

@@ -100,7 +100,7 @@ def _take_backup(steps: BackupSteps, job: Deployment, store: StoreName, source: 
     else:
         steps.verify(backup)
     output.notes(steps.list_caveats(backup))
-    return f"{backup.backup_id} is {steps.catalogue.entry(backup.backup_id).reported_state}"
+    return f"{backup.backup_id} is {steps.catalogue.entry(backup.backup_id).label}"
 
 
 def _test_restore(steps: BackupSteps, job: Deployment) -> str:

@@ -1,6 +1,7 @@
 from .binaries import find_mongod as find_mongod
 from .binaries import find_postgres_bin as find_postgres_bin
 from .binaries import find_redis_server as find_redis_server
+from .binaries import read_version as read_version
 from .errors import StackError as StackError
 from .errors import read_log_tail as read_log_tail
 from .expected_processes import find_stack_servers as find_stack_servers

@@ -70,6 +70,11 @@ def method_of(backup_id: str) -> BackupMethod:
     return BackupMethod.PGBACKREST if backup_id.endswith(PGBACKREST_SUFFIX) else BackupMethod.PHYSICAL
 
 
+UNREAD = "what this machine cannot read"
+UNREFRESHED = "materialized views that a recovery would leave empty"
+"""How the stored results of a test restore begin if it had to skip something."""
+
+
 class BackupState(StrEnum):
     """The verification status of a backup: uploaded, read back (VERIFIED), test-restored (PROVEN) or failed.
 
@@ -192,6 +197,12 @@ class Backup:
         return self.backup_id.endswith(LOGICAL_SUFFIX)
 
     @property
+    def extensions(self) -> set[str]:
+        """The names of the extensions in the databases of a physical PostgreSQL backup."""
+        by_database = cast("dict[str, dict[str, str]]", self.facts.get("extensions", {}))
+        return {name for versions in by_database.values() for name in versions}
+
+    @property
     def is_pgbackrest(self) -> bool:
         """Whether the backup's data is in a pgBackRest repository.
 
@@ -271,6 +282,17 @@ class CatalogueEntry:
     def reported_state(self) -> BackupState:
         """The state that users see: FAILED after a failed test restore, whatever the cause was."""
         return BackupState.FAILED if self.has_failed_test_restore else self.state
+
+    @property
+    def unread(self) -> list[str]:
+        """Descriptions of the tables, indexes and views that a passed test restore could not read or refresh."""
+        return [text for text in self.not_compared if text.startswith((UNREAD, UNREFRESHED))]
+
+    @property
+    def label(self) -> str:
+        """The state for people, which is not plainly PROVEN if the test restore had to skip something."""
+        is_partial = self.reported_state is BackupState.PROVEN and self.unread
+        return f"{self.reported_state} in part" if is_partial else str(self.reported_state)
 
     @property
     def caveats(self) -> list[str]:

@@ -7,7 +7,15 @@ from collections.abc import Collection, Iterator
 from tiering import errors
 from tiering.model.buckets import is_directory
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
-from tiering.onboarding import EXPIRY_HINT, describe_expiry, probe_store, require_suitable_stores, used_buckets
+from tiering.onboarding import (
+    EXPIRY_HINT,
+    archiving_hint,
+    describe_archiving,
+    describe_expiry,
+    probe_store,
+    require_suitable_stores,
+    used_buckets,
+)
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
@@ -51,6 +59,8 @@ def _probe(server: str, name: str, bucket: Bucket) -> Iterator[DoctorRemark]:
     if expiry := describe_expiry(name, bucket):
         verdict = DoctorVerdict.PROBLEM if name == LAKE else DoctorVerdict.LIMIT
         yield DoctorRemark(server, "lifecycle", verdict, expiry, EXPIRY_HINT)
+    if archiving := describe_archiving(name, bucket):
+        yield DoctorRemark(server, "lifecycle", DoctorVerdict.PROBLEM, archiving, archiving_hint(name))
     if not probe_store(name, bucket):
         text = "the bucket was not tested, because Object Lock would retain the test object"
         yield DoctorRemark(server, "probe", DoctorVerdict.NOT_CHECKED, text, "Run `tiering install`.")

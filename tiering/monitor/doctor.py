@@ -21,6 +21,7 @@ from tiering.backup import MAIN, SHARED_DISK_HINT, database_of, shared_disk_warn
 from tiering.backup.api import backed_up_stores
 from tiering.context import lint_policies, load_policies, suite_files
 from tiering.embedded import StackError, find_mongod, find_postgres_bin, find_redis_server
+from tiering.embedded import read_version as read_version_of_program
 from tiering.lifecycle import find_withheld_documents
 from tiering.lifecycle.checkpoints import find_table_problems, lint_suites
 from tiering.lifecycle.definitions import find_orphaned_datasets, find_refusal
@@ -56,6 +57,7 @@ from tiering.monitor.plan.doctor import (
     check_mongo,
     check_mongo_version,
     check_redis,
+    check_test_program,
     summarize_faults,
 )
 from tiering.monitor.postgres_server import check_postgres_server
@@ -191,10 +193,21 @@ def check_redis_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
 
     The reason is worded as in the applications' logs.
     """
-    yield from _run_check(server, lambda: check_redis(server, redis_facts(url)))
+    yield from _run_check(server, partial(_check_redis_facts, server, url))
     cause = asyncio.run(find_bypass_cause(url))
     if (reason := bypass_reason(cause)) is not UNAVAILABLE:  # the first check reports an outage
         yield DoctorRemark(server, "cache", DoctorVerdict.PROBLEM, describe_bypass(cause), reason.hint)
+
+
+def _check_redis_facts(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
+    facts = redis_facts(url)
+    yield from check_redis(server, facts)
+    yield from _check_program_version(server, facts.version, find_redis_server)
+
+
+def _check_program_version(server: str, version_text: str, find: Callable[[], Path]) -> Iterator[DoctorRemark]:
+    with suppress(StackError):  # `_missing_program` reports it
+        yield from check_test_program(server, version_text, read_version_of_program(find()))
 
 
 def _check_policy(settings: Settings) -> Iterator[DoctorRemark]:
@@ -216,7 +229,8 @@ def _check_mongo_server(settings: Settings, server: str, url: SecretStr) -> Iter
     if server.endswith(f"/{MAIN}") and warm_url and warm_url != url:
         warm_facts = mongo_facts(warm_url, server, [database_of(warm_url)])
         facts = replace(facts, unwritable=facts.unwritable + warm_facts.unwritable)
-    return check_mongo(server, facts)
+    yield from check_mongo(server, facts)
+    yield from _check_program_version(server, f"MongoDB {facts.version}", find_mongod)
 
 
 def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
@@ -226,6 +240,7 @@ def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark
     """
     facts = mongo_facts(url, server)
     yield check_mongo_version(server, facts)
+    yield from _check_program_version(server, f"MongoDB {facts.version}", find_mongod)
     if facts.time_series:
         text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")

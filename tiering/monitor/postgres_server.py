@@ -17,6 +17,7 @@ from tiering.backup import (
     describe_omitted,
     find_collation_changes,
     find_dump_tools,
+    find_missing_extensions,
     find_omitted,
     find_programs,
     major_version,
@@ -25,7 +26,7 @@ from tiering.backup import (
     tiered_datasets,
 )
 from tiering.backup.api import read_strategy
-from tiering.backup.plan import TIMESCALE
+from tiering.backup.plan import TIMESCALE, takes_logical_backups
 from tiering.embedded import StackError, find_postgres_bin
 from tiering.model.backup import StoreName
 from tiering.monitor.pgbackrest import check_pgbackrest
@@ -34,7 +35,6 @@ from tiering.monitor.plan.doctor import (
     DoctorRemark,
     DoctorVerdict,
     check_postgres,
-    takes_logical_backups,
 )
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, fetch_value
@@ -52,7 +52,7 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
         bin_dir = find_postgres_bin()
     with suppress(errors.PolicyError):
         rules = read_strategy(settings).of(StoreName.POSTGRESQL)
-    programs = find_programs(major, bin_dir)
+    programs = find_programs(major, bin_dir, [TIMESCALE] if facts.timescaledb else [])
     facts = replace(facts, programs=major if programs else major_version(bin_dir))
     yield from check_postgres(name, facts, rules, has_backup_key=bool(settings.backup_key))
     yield from _check_collations(settings, name)
@@ -67,6 +67,20 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
         text = "physical backups cannot be verified or restored here: TimescaleDB is not installed"
         remedy = f"Install it on this machine, or set TIERING_SCRATCH_PG_URL and do without PITR: {LOGICAL_REMEDY}"
         yield DoctorRemark(name, "backups", DoctorVerdict.LIMIT, text, remedy)
+    if rules and settings.backup_key:
+        yield from _check_extensions(settings, name, url, major, is_logical=takes_logical_backups(facts, rules))
+
+
+def _check_extensions(
+    settings: Settings, name: str, url: SecretStr, major: int, *, is_logical: bool
+) -> Iterator[DoctorRemark]:
+    try:
+        for missing in find_missing_extensions(settings, name.partition("/")[2], url, major, is_logical=is_logical):
+            verdict = DoctorVerdict.PROBLEM if missing.is_used else DoctorVerdict.LIMIT
+            yield DoctorRemark(name, "extensions", verdict, missing.text, missing.remedy)
+    except errors.TieringError as exc:
+        text = f"the extensions were not compared with those for test restores: {exc.cause}"
+        yield DoctorRemark(name, "extensions", DoctorVerdict.NOT_CHECKED, text, exc.hint)
 
 
 def _check_collations(settings: Settings, name: str) -> Iterator[DoctorRemark]:

@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import cast
 
 from tiering import errors
 from tiering.backup import Catalogue, ListedBackup, list_left_out, newest_by_kind, open_catalogue, sources_of
 from tiering.backup.api import read_strategy
-from tiering.model.backup import BackupKind, BackupState, StoreName, StoreStrategy
+from tiering.model.backup import UNREFRESHED, BackupKind, BackupState, StoreName, StoreStrategy
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.monitor.plan.restore_times import TimedRestore, check_interval, check_rto, check_snapshot
 from tiering.policy.recovery import find_objectives
@@ -47,6 +48,9 @@ def _check_source(
     backup = catalogue.read_entry(newest).backup
     proven = newest_by_kind([listed for listed in listing if listed.proven_at])
     restores = [_read_timing(catalogue, listed) for listed in proven.values()]
+    if last_proven := max(proven.values(), key=lambda listed: listed.backup_id, default=None):
+        for text in catalogue.read_entry(last_proven).unread:
+            yield _describe_unread(server, last_proven.backup_id, text)
     yield from check_interval(server, rules, restores)
     if rto and rules.store is not StoreName.LAKE:  # its test restore reads only what has changed
         yield from check_rto(server, restores, backup.size_bytes, rto)
@@ -54,6 +58,15 @@ def _check_source(
         yield from check_snapshot(server, backup)
         for text in list_left_out(backup):
             yield DoctorRemark(server, "contents", DoctorVerdict.LIMIT, f"not in the backup: {text}", _LEFT_OUT_REMEDY)
+
+
+def _describe_unread(server: str, backup_id: str, text: str) -> DoctorRemark:
+    remark = partial(DoctorRemark, server, "test restore", text=f"{backup_id} is PROVEN only in part, without {text}")
+    if text.startswith(UNREFRESHED):
+        return remark(DoctorVerdict.PROBLEM, remedy="Correct the view, and run `tiering backup postgresql`.")
+    # A missing extension has a finding of its own, and an index's expression may simply depend on the session.
+    remedy = f"Install what this machine lacks, and run `tiering backups verify {backup_id} --prove`."
+    return remark(DoctorVerdict.LIMIT, remedy=remedy)
 
 
 def _check_recoverable(catalogue: Catalogue, server: str, listing: list[ListedBackup]) -> Iterator[DoctorRemark]:

@@ -1,6 +1,8 @@
 from .backup_key import NEW_KEY_NOTE as NEW_KEY_NOTE
 from .backup_key import create_missing_backup_key as create_missing_backup_key
 from .buckets import EXPIRY_HINT as EXPIRY_HINT
+from .buckets import archiving_hint as archiving_hint
+from .buckets import describe_archiving as describe_archiving
 from .buckets import describe_expiry as describe_expiry
 from .buckets import prepare_backup_location as prepare_backup_location
 from .buckets import probe_store as probe_store

@@ -17,6 +17,7 @@ from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import is_same_location, open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
+from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.owner.holders import WAIT_SECONDS, find_nested_installation
 from tiering.stores.owner.plan import FILES, LAKE, PREFIX, SETTINGS, VAULT
@@ -25,6 +26,7 @@ from tiering.stores.ports import Bucket
 log = logging.getLogger(__name__)
 
 EXPIRY_HINT = "Limit that rule to other prefixes, or choose another location."
+_LAKE_PREFIXES = ("lake/", "iceberg/")
 _SIDE_BY_SIDE_HINT = (
     "Use prefixes that do not contain each other, such as `company/tiering/lake` and `company/tiering/backups`."
 )
@@ -111,6 +113,8 @@ def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str)
                 if name == LAKE and bucket.is_shared:
                     raise errors.Unsupported("use", bucket.location(""), expiry, EXPIRY_HINT)
                 log.warning("bucket %s: %s. %s", bucket.bucket, expiry, EXPIRY_HINT)
+            if archiving := describe_archiving(name, bucket):
+                log.warning("bucket %s: %s. %s", bucket.bucket, archiving, archiving_hint(name))
             if not probe_store(name, bucket):
                 postponed[name] = bucket
         except errors.NotFound:
@@ -159,6 +163,26 @@ def describe_expiry(name: str, bucket: Bucket) -> str:
     """
     if name == FILES:
         return ""
-    prefixes = ("lake/", "iceberg/") if name == LAKE else ("",)
+    prefixes = _LAKE_PREFIXES if name == LAKE else ("",)
     rules = bucket.expiry_rules(prefixes)
     return f"the bucket's lifecycle rule {', '.join(rules)} deletes objects of the {name}" if rules else ""
+
+
+def describe_archiving(name: str, bucket: Bucket) -> str:
+    """Describe the bucket's lifecycle rules that would move Tiering's objects to Glacier; empty if there are none."""
+    if name == FILES or not isinstance(bucket, S3Objects):
+        return ""
+    rules = bucket.archive_rules(_LAKE_PREFIXES if name == LAKE else ("",))
+    if not rules:
+        return ""
+    effect = "queries of old rows fail" if name == LAKE else "a recovery must wait for hours"
+    return f"the bucket's lifecycle rule {', '.join(rules)} moves objects of the {name} to Glacier, so {effect}"
+
+
+def archiving_hint(name: str) -> str:
+    """Return the remedy for `describe_archiving`."""
+    option = "--dataset DATASET" if name == LAKE else "--backups"
+    return (
+        "Limit that rule to other prefixes, or change its storage class to GLACIER_IR. To read the objects that it has "
+        f"already moved, run `tiering objects restore {option}`."
+    )

@@ -9,7 +9,8 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup import api, postgres_facts
+from tiering.backup import api, find_missing_extensions, postgres_facts, sources_to_back_up
+from tiering.backup.plan import takes_logical_backups
 from tiering.context import load_policies
 from tiering.embedded import NOTICE, StackError, find_mongod, find_postgres_bin, find_redis_server, install_servers
 from tiering.model.backup import StoreName
@@ -73,13 +74,25 @@ def set_up_backups(settings: Settings, note: Callable[[str], None]) -> None:
             note(NEW_KEY_NOTE)
         prepare_backup_location()
     programs = dict(_PROGRAMS[store] for store in stores if store in _PROGRAMS)
-    if all(map(_is_found, programs.values())):
-        return
-    unneeded = {"mongod", "redis-server"} - programs.keys()
     try:
-        install_servers(lambda kind, text: note(text) if kind == NOTICE else None, unneeded)
+        if not all(map(_is_found, programs.values())):
+            unneeded = {"mongod", "redis-server"} - programs.keys()
+            install_servers(lambda kind, text: note(text) if kind == NOTICE else None, unneeded)
+        _warn_of_missing_extensions(settings, note)
     except errors.TieringError as exc:
         note(f"WARNING: Backups cannot be tested yet. {exc}")
+
+
+def _warn_of_missing_extensions(settings: Settings, note: Callable[[str], None]) -> None:
+    rules = api.read_strategy(settings).of(StoreName.POSTGRESQL)
+    if rules is None:
+        return
+    for source, url in sources_to_back_up(settings, StoreName.POSTGRESQL).items():
+        facts = postgres_facts(url, "your database")
+        is_logical = takes_logical_backups(facts, rules)
+        for missing in find_missing_extensions(settings, source, url, facts.version // 10_000, is_logical=is_logical):
+            if missing.is_used:
+                note(f"WARNING: {missing.text[0].upper()}{missing.text[1:]}. {missing.remedy}")
 
 
 def _has_backups(settings: Settings) -> bool:

@@ -136,6 +136,7 @@ def defect_code(error: errors.TieringError) -> str:
         (errors.KeyMissing, "wrong_key"),
         (errors.CorruptCopy, "corrupt_backup"),
         (errors.VerificationError, "failed_verification"),
+        (errors.MissingLibrary, "missing_extension"),
         (errors.NotFound, "missing_backup"),
         (errors.TransientError, "unavailable"),
     )

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from tiering.model.buckets import S3Endpoint
 
+ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
+"""The S3 storage classes in which an object must be restored before it can be read."""
+
 BeforeWrite = Callable[[bool], None]
 """A write guard: a function that is called before each change to a store, and raises to refuse the change.
 

@@ -10,6 +10,7 @@ from .heartbeat import plan_resume as plan_resume
 from .heartbeat import validate_chain as validate_chain
 from .method import PHYSICAL_VERSION_MIN as PHYSICAL_VERSION_MIN
 from .method import find_physical_obstacle as find_physical_obstacle
+from .method import takes_logical_backups as takes_logical_backups
 from .pgbackrest import parse_backups as parse_backups
 from .wal import LSN_MAX as LSN_MAX
 from .wal import parse_history as parse_history

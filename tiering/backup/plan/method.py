@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tiering.model.backup import BackupMethod, StoreStrategy
 from tiering.model.servers import PostgresFacts
 
 PHYSICAL_VERSION_MIN = 15
@@ -30,3 +31,10 @@ def find_physical_obstacle(facts: PostgresFacts) -> str | None:
     if facts.tablespaces:
         return "the server has additional tablespaces"
     return None
+
+
+def takes_logical_backups(facts: PostgresFacts, rules: StoreStrategy) -> bool:
+    """Return whether the next backup of a server will be a logical one."""
+    if rules.method is BackupMethod.AUTO:
+        return bool(find_physical_obstacle(facts))
+    return rules.method is BackupMethod.LOGICAL

@@ -6,7 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -58,13 +58,22 @@ from tiering.backup.stores.postgres.inspect import (
     inspect_server,
     list_collation_changes,
 )
-from tiering.backup.stores.postgres.programs import PgTools, find_programs
+from tiering.backup.stores.postgres.programs import PgTools, describe_installation, find_programs, major_version
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.backup.verdicts import is_inconclusive
 from tiering.embedded import LocalScratchPostgres, find_postgres_bin
 from tiering.errors import BadArgument, HeldError, NotFound, TieringError, VerificationError
-from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName, lsn_number, lsn_text
+from tiering.model.backup import (
+    UNREAD,
+    Backup,
+    BackupKind,
+    BackupState,
+    CatalogueEntry,
+    StoreName,
+    lsn_number,
+    lsn_text,
+)
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
 from tiering.settings import Settings
@@ -73,6 +82,7 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.restore_settings import mark_as_replacement
 from tiering.stores.servers.heartbeat import PostgresBeats
 from tiering.stores.servers.schema_shapes import postgres_shape
+from tiering.stores.servers.scratch import ScratchServer
 
 log = logging.getLogger(__name__)
 
@@ -135,17 +145,17 @@ class PostgresBackups(StoreBackups):
             details["restore_seconds"] = round(time.monotonic() - started_at, 3)
 
             started_at = time.monotonic()
-            with scratch.start(restored.directory, *_login_of(backup)) as server:
+            with self._start_scratch(restored) as server:
                 details["start_seconds"] = round(time.monotonic() - started_at, 3)
                 check_target_reached(restored, server)
-                findings = _inspect_and_warn(server.url())
+                findings = _inspect_and_warn(server.url(), _describe_missing(restored))
                 if findings.problems:
                     hint = "Keep this backup for investigation, and run a test restore of an older backup."
                     if changes := list_collation_changes(server.url()):
                         hint += f" If only indexes are named, the cause may be that {changes[0]}"
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
                 details.update(findings.facts())
-            unchecked = describe_names("what this machine cannot read", findings.unchecked)
+            unchecked = describe_names(UNREAD, findings.unchecked)
             details.update(compare_with_source(self.catalogue.vault, backup, findings.table_bytes, "byte", unchecked))
 
             # pg_checksums needs a data directory whose server has been shut down cleanly.
@@ -258,10 +268,11 @@ class PostgresBackups(StoreBackups):
                 self.catalogue, target, temp_dir / "data", self.source, _pg_tools(), incarnation=cluster
             )
             base = result.moment.links[-1]
-            with scratch.start(result.directory, *_login_of(base)) as server:
+            with self._start_scratch(result) as server:
                 check_target_reached(result, server)
                 facts = {"stop": lsn_text(result.moment.stop), "timeline": result.moment.timeline, "backup": base.facts}
-                remarks = (*result.remarks, *map(str, list_collation_changes(server.url())), _LOGINS_UNTESTED)
+                changes = map(str, list_collation_changes(server.url()))
+                remarks = (*result.remarks, *changes, *_describe_missing(result), _LOGINS_UNTESTED)
                 yield RestoredStore(
                     self.store, self.source, at, server.url(), None, base.backup_id, facts, remarks=remarks
                 )
@@ -412,6 +423,11 @@ class PostgresBackups(StoreBackups):
     def _scratch_postgres(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)
 
+    def _start_scratch(self, restored: RestoredDirectory) -> AbstractContextManager[ScratchServer]:
+        """Start a temporary server with the programs for which the restore has configured the libraries."""
+        scratch = LocalScratchPostgres(self.scratch_dir, lambda *_: restored.tools.bin)
+        return scratch.start(restored.directory, *_login_of(restored.moment.links[-1]))
+
 
 def _pg_tools() -> PgTools:
     return PgTools(find_postgres_bin())
@@ -421,11 +437,22 @@ def _login_of(backup: Backup) -> tuple[str, Sequence[str]]:
     return str(backup.facts["superuser"]), cast(Sequence[str], backup.facts.get("databases", ()))
 
 
-def _inspect_and_warn(url: SecretStr) -> InspectionFindings:
+def _describe_missing(restored: RestoredDirectory) -> list[str]:
+    """Return a remark with the remedy if the temporary server lacks extensions that the backup has."""
+    missing = restored.tools.list_missing(restored.moment.links[-1].extensions)
+    if not missing:
+        return []
+    remedy = describe_installation(major_version(restored.tools.bin), missing)
+    return [f"tables that need {', '.join(missing)} cannot be read in this test. {remedy}"]
+
+
+def _inspect_and_warn(url: SecretStr, remedies: Sequence[str] = ()) -> InspectionFindings:
     findings = inspect_server(url)
     if skipped := findings.unchecked:
         names = "; ".join(skipped[:UNCHECKED_MAX])
         log.warning("%s could not be checked on this machine: %s", plural(len(skipped), "relation"), names)
+        for remedy in remedies:
+            log.warning("%s", remedy)
     return findings
 
 

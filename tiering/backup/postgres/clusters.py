@@ -84,7 +84,7 @@ def open_wal_scan(
         NotFound: the cluster has no backup.
     """
     newest = newest_backup(catalogue, source, incarnation)
-    tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
+    tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}", newest.extensions)
     if newest.is_pgbackrest:
         archive: LogArchive = RepositoryArchive(catalogue, newest)
     else:

@@ -14,7 +14,7 @@ import logging
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
@@ -95,12 +95,14 @@ class RestoredDirectory:
     Attributes:
         tablespaces: The original locations of the tablespaces that the replay will create inside the directory instead.
         remarks: Notes on other ways in which the server will differ from the original.
+        tools: The installation of PostgreSQL for which the server's libraries were configured.
     """
 
     directory: Path
     moment: ResolvedTarget
     tablespaces: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
+    tools: PgTools = field(default_factory=PgTools)
 
 
 def restore_directory(
@@ -176,7 +178,7 @@ def restore_directory(
         remarks += _configure_server(scan, stop_point, into, destination or into, purpose)
         if tablespaces:
             allow_in_place_tablespaces(into)
-    return RestoredDirectory(into, stop_point, tuple(tablespaces), tuple(remarks))
+    return RestoredDirectory(into, stop_point, tuple(tablespaces), tuple(remarks), scan.tools)
 
 
 def _configure_server(

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle.lake import CatalogChanges
     from tiering.lifecycle.maintenance import CompactionResult
     from tiering.stores.ledger.objects import ObjectRecord
+    from tiering.stores.ports import Bucket
 
 lake_app = typer.Typer(
     help="Manage the lake, and let other query engines read it.\n\nSee docs/reference/reading-the-lake.md.",
@@ -33,6 +34,9 @@ _Catalog = Annotated[
 _Namespace = Annotated[str, typer.Option(help="Use this namespace for the tables in the external Iceberg catalog.")]
 _Prefix = Annotated[
     str, typer.Option("--prefix", help="Include only the objects whose S3 keys start with this prefix.")
+]
+_Backups = Annotated[
+    bool, typer.Option("--backups", help="Select the backup bucket instead. This works without the database.")
 ]
 _Begin = Annotated[
     str | None,
@@ -244,36 +248,49 @@ def restore(
             "--speed", help="Choose how fast S3 restores: Standard (12 hours) or the cheaper Bulk (48 hours)."
         ),
     ] = "Standard",
+    backups: _Backups = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Ask S3 to make objects in Deep Archive readable again.
+    """Ask S3 to make objects in Glacier or Deep Archive readable again.
 
-    You must select the objects with --dataset or --prefix. The command returns immediately, but S3 takes hours to
-    restore the objects. To see when the objects are readable, run `tiering objects status`. See
+    You must select the objects with --dataset, --prefix or --backups. The command returns immediately, but S3 takes
+    hours to restore the objects. To see when they are readable, run `tiering objects status`. See
     docs/runbooks/deep-archive.md.
 
     Examples:
         tiering objects restore --dataset orders --to 2024-02-01T00:00Z
     """
-    from tiering.lifecycle.lake import request_restores, require_selection
+    from tiering.lifecycle.lake import request_restores, require_selection, restore_unrecorded
 
+    if backups:
+        bucket = _open_backup_bucket(has_filter=bool(dataset or begin or end))
+        requested = list(restore_unrecorded(bucket, prefix, parse_time_option(at), days, speed))
+        _show_objects(requested, as_json, f"restores requested for {plural(len(requested), 'archived object')}")
+        return
     require_selection(dataset, prefix)
-    records = _find_objects(dataset, prefix, begin, end)
+    records = _find_objects(dataset, prefix, begin, end, lists_buckets=True)
     with open_current_stores() as stores:
         requested = request_restores(stores, records, parse_time_option(at), actor(), days=days, speed=speed)
     _show_objects(requested, as_json, f"restores requested among {plural(len(records), 'object')}")
 
 
 @objects_app.command()
-def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_json: Json = False) -> None:
+def status(
+    dataset: OneDataset = None, prefix: _Prefix = "", backups: _Backups = False, at: At = None, as_json: Json = False
+) -> None:
     """Check the progress of the requested restores from Deep Archive.
 
     Examples:
         tiering objects status --dataset orders
     """
-    from tiering.lifecycle.lake import poll_restores
+    from tiering.lifecycle.lake import poll_restores, poll_unrecorded
 
+    if backups:
+        archived = list(poll_unrecorded(_open_backup_bucket(has_filter=bool(dataset)), prefix))
+        readable_count = sum(record.restore_state == "AVAILABLE" for record in archived)
+        _show_objects(archived, as_json, f"{readable_count:,} of {plural(len(archived), 'archived object')} readable")
+        return
     with open_current_stores() as stores:
         changes = poll_restores(stores, parse_time_option(at), actor(), dataset=dataset)
     for change in changes:
@@ -282,15 +299,31 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
     _show_objects(records, as_json, "restores")
 
 
-def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
-    from tiering.lifecycle.lake import find_objects
+def _open_backup_bucket(*, has_filter: bool) -> Bucket:
+    from tiering.settings import load_recovery_settings
+    from tiering.stores.objects.backups import open_backup_location
+    from tiering.stores.ports import Bucket
+
+    if has_filter:
+        raise typer.BadParameter("backups have no datasets or time ranges; use --prefix", param_hint="--backups")
+    location = open_backup_location(load_recovery_settings())
+    if not isinstance(location, Bucket):
+        raise typer.BadParameter("the backups are in a directory, which is always readable", param_hint="--backups")
+    return location
+
+
+def _find_objects(
+    dataset: str | None, prefix: str, begin: str | None, end: str | None, *, lists_buckets: bool = False
+) -> list[ObjectRecord]:
+    from tiering.lifecycle.lake import find_objects, find_restorable
     from tiering.lifecycle.planning import require_dataset
 
     first = parse_time_option(begin, "--from") if begin else None
     last = parse_time_option(end, "--to") if end else None
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset) if dataset else None
-        return find_objects(stores, dataset=target, begin=first, end=last, prefix=prefix)
+        find = find_restorable if lists_buckets else find_objects
+        return find(stores, dataset=target, begin=first, end=last, prefix=prefix)
 
 
 def _show_objects(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import secrets
 import shutil
 import signal
@@ -23,6 +24,7 @@ from tiering.embedded.progress import WaitProgress
 from tiering.embedded.redis_cluster import MEET_AGAIN_SECONDS, cluster_info, connect_node
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
+from tiering.errors import SettingsError
 from tiering.model.hash_slots import SLOTS
 from tiering.stores.redis.topology import own_node
 
@@ -115,9 +117,17 @@ def _wait_loaded(client: Redis, process: ProcessIdentity, log: Path) -> None:
         except RedisError:
             return None
 
-    wait_ready(
-        "scratch Redis", process, log, lambda: read_status("loading") == 0, lambda: read_status("loading_loaded_bytes")
-    )
+    try:
+        wait_ready(
+            "scratch Redis", process, log, lambda: read_status("loading") == 0,
+            lambda: read_status("loading_loaded_bytes"),
+        )  # fmt: skip
+    except StackError as exc:
+        # A backup of a newer server is not damaged, so it must not get the error of a damaged one.
+        if refusal := re.search(r"Can't handle RDB format version \d+", log.read_text(errors="replace")):
+            hint = "Put the backed-up version's `redis-server` first on PATH, and set TIERING_SERVERS_PREFER_PATH=true."
+            raise SettingsError("load", "the Redis backup", f"{find_redis_server()}: {refusal[0]}", hint) from exc
+        raise
 
 
 def _form_cluster(

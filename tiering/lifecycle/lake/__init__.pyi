@@ -1,9 +1,12 @@
 from .contents import fingerprint_file as fingerprint_file
 from .deep_archive import RestoreChange as RestoreChange
 from .deep_archive import find_objects as find_objects
+from .deep_archive import find_restorable as find_restorable
 from .deep_archive import poll_restores as poll_restores
+from .deep_archive import poll_unrecorded as poll_unrecorded
 from .deep_archive import request_restores as request_restores
 from .deep_archive import require_selection as require_selection
+from .deep_archive import restore_unrecorded as restore_unrecorded
 from .lake_file import ensure_table as ensure_table
 from .lake_file import lake_key as lake_key
 from .lake_file import open_lake_file as open_lake_file

@@ -7,18 +7,20 @@ only when the restore is requested again. To copy rows back into a tier, see reh
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
+from os.path import commonprefix
 
 from tiering import errors
 from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, nearest_class, restore_ready_at
-from tiering.model import Dataset, StorageClass
+from tiering.model import Dataset, StorageClass, Unit
 from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects, record_restore_state
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
-from tiering.stores.ports import Bucket, RestoreState, RestoreStatus
+from tiering.stores.ports import ARCHIVE_CLASSES, Bucket, RestoreState, RestoreStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +56,64 @@ def find_objects(
     ]
 
 
+def find_restorable(
+    stores: Stores, *, dataset: Dataset | None, begin: datetime | None, end: datetime | None, prefix: str
+) -> list[ObjectRecord]:
+    """Like `find_objects`, but add the objects that a lifecycle rule or a person has moved to an archive class."""
+    records = {row.location: row for row in find_objects(stores, dataset=dataset, begin=begin, end=end, prefix=prefix)}
+    if file_keys := [row.key for row in records.values() if row.bucket != stores.objects.bucket]:
+        for archived in list_archived(stores.files, commonprefix(file_keys)):
+            if row := records.get(archived.location):
+                records[row.location] = replace(row, storage_class=archived.storage_class)
+
+    prefixes = [f"lake/{dataset.name}/", stores.lake.metadata_prefix(dataset.name)] if dataset else [prefix]
+    rows = [row for start in prefixes for row in list_archived(stores.objects, start) if row.key.startswith(prefix)]
+    units: dict[tuple[str, str], Unit] = {}
+    for name in {row.dataset for row in rows}:
+        units |= {(name, record.unit.slug): record.unit for record in stores.ledger.units(name)}
+    for row in rows:
+        # The name of a Parquet file has its first and last time range. Iceberg's metadata is needed for every range.
+        words = row.key.rpartition("/")[2].split("-")
+        contents = [units[row.dataset, word] for word in words if (row.dataset, word) in units]
+        if not contents:
+            records.setdefault(row.location, row)
+        elif (end is None or contents[0].begin < end) and (begin is None or contents[-1].end > begin):
+            records.setdefault(row.location, replace(row, begin=contents[0].begin, created_at=contents[-1].end))
+    return list(records.values())
+
+
+def list_archived(bucket: Bucket, prefix: str = "") -> Iterator[ObjectRecord]:
+    """Yield a record for each object that the bucket lists in an archive class. Tiering's records are not read."""
+    for stat in bucket.list(prefix):
+        if stat.storage_class in ARCHIVE_CLASSES:
+            match = re.match(r"(?:lake|iceberg)/([^/]+)/", stat.key)
+            name = match[1] if match else ""
+            at = stat.modified_at
+            yield ObjectRecord(bucket.bucket, stat.key, name, at, stat.etag, stat.size, at, stat.storage_class)
+
+
+def restore_unrecorded(bucket: Bucket, prefix: str, now: datetime, days: int, speed: str) -> Iterator[ObjectRecord]:
+    """Request the restore of a bucket's archived objects, and yield their states. This needs no database."""
+    _require_valid_request(days, speed)
+    for record in list_archived(bucket, prefix):
+        yield _with_restore_status(record, bucket.request_restore(record.key, days, speed), now, speed)
+
+
+def poll_unrecorded(bucket: Bucket, prefix: str) -> Iterator[ObjectRecord]:
+    """Yield the restore state of each archived object in a bucket. This needs no database."""
+    for record in list_archived(bucket, prefix):
+        status = bucket.restore_status(record.key)
+        yield replace(record, restore_state=status.state, until=status.until)
+
+
 def require_selection(dataset: str | None, prefix: str) -> None:
     """Raise PermanentError if a request to restore objects from S3 deep archive names neither a dataset nor a
     prefix.
     """
     if not dataset and not prefix:
         hint = (
-            "Select the objects with --dataset or --prefix. This is required because restores from deep archive are "
-            "billed per gigabyte."
+            "Select the objects with --dataset, --prefix or --backups. This is required because restores from deep "
+            "archive are billed per gigabyte."
         )
         raise errors.PermanentError("request restore", "everything", "no objects were selected", hint)
 
@@ -77,14 +129,7 @@ def request_restores(
     Raises:
         PermanentError: `days` or `speed` is invalid.
     """
-    if days < 1 or speed not in RESTORE_HOURS:
-        hint = f"Specify at least one day, and one of these retrieval speeds: {' or '.join(RESTORE_HOURS)}."
-        raise errors.PermanentError(
-            "request restore",
-            f"{plural(days, 'day')}, {speed}",
-            "the number of days or the retrieval speed is not valid",
-            hint,
-        )
+    _require_valid_request(days, speed)
     new_records = []
     for record in records:
         if nearest_class(record.storage_class) is not StorageClass.DEEP_ARCHIVE:
@@ -96,6 +141,17 @@ def request_restores(
                 append_audit(connection, actor, "restore-object", record.dataset, record.begin, details)
         new_records.append(new_record)
     return new_records
+
+
+def _require_valid_request(days: int, speed: str) -> None:
+    if days < 1 or speed not in RESTORE_HOURS:
+        hint = f"Specify at least one day, and one of these retrieval speeds: {' or '.join(RESTORE_HOURS)}."
+        raise errors.PermanentError(
+            "request restore",
+            f"{plural(days, 'day')}, {speed}",
+            "the number of days or the retrieval speed is not valid",
+            hint,
+        )
 
 
 def request_restore(

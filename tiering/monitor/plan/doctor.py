@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tiering.backup.plan import PHYSICAL_VERSION_MIN, find_physical_obstacle
+from tiering.backup.plan import PHYSICAL_VERSION_MIN, find_physical_obstacle, takes_logical_backups
 from tiering.model.backup import BackupMethod, StoreStrategy
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.model.text import plural
@@ -21,7 +21,7 @@ POSTGRES_MIN = 14
 POSTGRES_INCREMENTAL_MIN = 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
-NEWEST_TESTED = {"PostgreSQL": (18,), "TimescaleDB": (2, 29), "MongoDB": (8, 0), "Redis": (8,), "Valkey": (9,)}
+NEWEST_TESTED = {"PostgreSQL": (18,), "TimescaleDB": (2, 29), "MongoDB": (8, 0), "Redis": (8, 8), "Valkey": (9,)}
 """The newest release series of each server in docs/reference/servers.md."""
 
 WAL_SENDERS_MIN = 4
@@ -127,13 +127,6 @@ def check_postgres(
         # Without the programs, every backup ends with an error, and no recovery is possible.
         is_problem = needs_programs and remark.text.startswith(_NO_PROGRAMS)
         yield replace(remark, verdict=DoctorVerdict.PROBLEM) if is_problem else remark
-
-
-def takes_logical_backups(facts: PostgresFacts, rules: StoreStrategy) -> bool:
-    """Return whether the next backup of a server will be a logical one."""
-    if rules.method is BackupMethod.AUTO:
-        return bool(find_physical_obstacle(facts))
-    return rules.method is BackupMethod.LOGICAL
 
 
 def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
@@ -289,6 +282,32 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, remedy)
     else:
         yield DoctorRemark(server, "backups", DoctorVerdict.OK, "every master lets Tiering's user request a snapshot")
+
+
+def check_test_program(server: str, version_text: str, program: tuple[str, tuple[int, ...]]) -> Iterator[DoctorRemark]:
+    """Report a Redis or MongoDB server that is too new for the program that restores its backups.
+
+    `version_text` is the server's, such as "Redis 8.10.1", and `program` is a product with its version.
+    """
+    product = version_text.split()[0]
+    version = tuple(map(int, re.findall(r"\d+", version_text)[:2]))
+    own_product, own_version = program
+    own_text = f"{own_product} {'.'.join(map(str, own_version))}"
+    name = "mongod" if product == "MongoDB" else "redis-server"
+    remedy = f"Put the `{name}` of {version_text} first on PATH, and set TIERING_SERVERS_PREFER_PATH=true."
+    if product == "MongoDB" and version[0] > own_version[0]:
+        text = f"test restores and drills use {own_text}, which may reject the data of {version_text}"
+        yield DoctorRemark(server, "programs", DoctorVerdict.LIMIT, text, remedy)
+    # Valkey sends Tiering its snapshots in the format of Redis 7.2, and loads no later format.
+    loaded = _first_with_format(own_version[:2]) if own_product == "Redis" else (7, 2)
+    if product == "Redis" and _first_with_format(version) > loaded:
+        text = f"restores, test restores and drills fail, because {own_text} cannot load snapshots of {version_text}"
+        yield DoctorRemark(server, "programs", DoctorVerdict.PROBLEM, text, remedy)
+
+
+def _first_with_format(version: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the first Redis release that wrote this release's RDB format. Later ones may each have a new format."""
+    return (7, 4) if (7, 4) <= version <= (8, 4) else version
 
 
 def check_bucket(

@@ -70,6 +70,7 @@ _UNDEFINED_ARGUMENTS = {
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
 _S3_HINT = "Check that the S3 server is running. To test the connection to it, run `tiering doctor`."
+_GLACIER_HINT = "Run `tiering objects restore --dataset DATASET`. `tiering doctor` names the bucket's rule that did it."
 _MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering query`. {COMPACT_HINT}"
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
@@ -382,6 +383,9 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
     try:
         yield
     except duckdb.Error as exc:
+        if "InvalidObjectState" in str(exc):  # DuckDB's own text would blame the credentials
+            cause = "a Parquet file is in Glacier, although Tiering has not archived it"
+            raise errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT) from exc
         if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
             raise errors.StoreUnavailable(operation, subject, failed_request[1], _S3_HINT) from None
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))

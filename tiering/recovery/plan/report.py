@@ -51,7 +51,10 @@ ACTIONS = {
         "The restores to an earlier time and to the latest time contradict each other, probably because "
         "production was restored in between. Take a full backup."
     ),
-    "missing_extension": "Install the extension on the recovery servers, unless it was dropped on purpose.",
+    "missing_extension": (
+        "Install the extension on this machine and on the recovery servers, unless it was dropped on purpose. "
+        "`tiering doctor` says what this machine lacks."
+    ),
     "lost_role": "Roles are missing after a restore: check that the whole server is backed up, not one database.",
     "lost_grant": "Privileges are missing after a restore, so applications would be denied access.",
     "changed": "A restored object differs from the primary's. Take a full backup, and run the drill again.",

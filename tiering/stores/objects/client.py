@@ -25,7 +25,7 @@ from tiering.errors import (
 )
 from tiering.model.buckets import S3Endpoint, parse_endpoint, split_location
 from tiering.stores.objects.errors import map_errors
-from tiering.stores.ports import BeforeWrite, ObjectStat, S3Credentials
+from tiering.stores.ports import ARCHIVE_CLASSES, BeforeWrite, ObjectStat, S3Credentials
 
 TIMEOUT_SECONDS = 30
 
@@ -229,21 +229,36 @@ class S3Bucket:
 
         The list is empty if the rules cannot be read.
         """
-        rules = []
         names = []
+        for rule in self._find_rules(prefixes):
+            expiration = rule.get("Expiration", {})
+            if expiration.get("Days") or expiration.get("Date"):
+                names.append(rule.get("ID") or "without an ID")
+        return names
+
+    def archive_rules(self, prefixes: Sequence[str]) -> list[str]:
+        """Return the same for the rules that would move objects to a class in which they cannot be read at once."""
+        names = []
+        for rule in self._find_rules(prefixes):
+            if any(transition.get("StorageClass") in ARCHIVE_CLASSES for transition in rule.get("Transitions", ())):
+                names.append(rule.get("ID") or "without an ID")
+        return names
+
+    def _find_rules(self, prefixes: Sequence[str]) -> list[dict[str, Any]]:
+        """Return the enabled lifecycle rules that apply to untagged objects under these prefixes."""
+        rules = []
         with contextlib.suppress(PermanentError), map_errors("inspect bucket", self.bucket):
             rules = self._client.get_bucket_lifecycle_configuration(Bucket=self.bucket).get("Rules", [])
         paths = [split_location(self.bucket)[1] + prefix for prefix in prefixes]
+        matches = []
         for rule in rules:
             # The prefix is in `Filter.And`, in `Filter`, or, in the legacy format, in the rule itself.
             scope = rule.get("Filter", {}).get("And") or rule.get("Filter") or rule
-            expiration = rule.get("Expiration", {})
             rule_path = scope.get("Prefix", "")
-            deletes = rule.get("Status") == "Enabled" and (expiration.get("Days") or expiration.get("Date"))
             overlaps = any(path.startswith(rule_path) or rule_path.startswith(path) for path in paths)
-            if deletes and overlaps and not (scope.get("Tag") or scope.get("Tags")):
-                names.append(rule.get("ID") or "without an ID")
-        return names
+            if rule.get("Status") == "Enabled" and overlaps and not (scope.get("Tag") or scope.get("Tags")):
+                matches.append(rule)
+        return matches
 
     def _versioning_status(self) -> str:
         with contextlib.suppress(Unsupported), map_errors("inspect", self.bucket):

@@ -92,7 +92,8 @@ _HINTS: dict[type[TieringError], str] = {
     errors.StoreFull: "Free or add space in the object store, then run again.",
     errors.SettingsError: "Check TIERING_S3_URL, TIERING_S3_REGION and the bucket's name.",
     errors.InDeepArchive: (
-        "Request a restore with `tiering objects restore --dataset DATASET` (it takes hours), then run this again."
+        "Request a restore with `tiering objects restore --dataset DATASET`, or for a backup with `tiering objects "
+        "restore --backups`. It takes hours. Then run this again."
     ),
     errors.CorruptCopy: "The data was damaged in transit. Keep the source, and check the network and the disk.",
 }

@@ -202,6 +202,9 @@ def _classify_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
             "BYPASSRLS` for that role."
         )
         return errors.AccessDenied(operation, subject, str(exc.diag.message_primary), hint)
+    if code.startswith("58") and exc.diag.source_file == "dfmgr.c":  # a lost data file has the same SQLSTATE
+        hint = "Install the extension for that server. For a temporary server, `tiering doctor` says how."
+        return errors.MissingLibrary(operation, subject, str(exc.diag.message_primary), hint)
     if code in ("42P01", "3F000", "42501"):
         detail = re.sub(r" LINE \d+: .* \^$", "", detail)  # the message names the object; our statement adds nothing
     if code:

@@ -39,11 +39,10 @@ from tiering.backup.stores.postgres.dump_restore import (
     require_destination,
     restore_dump,
 )
-from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.stores.postgres.scratch_databases import create_scratch_database, url_of_database
 from tiering.backup.stores.postgres.source_reading import measure_dumped_tables
 from tiering.embedded import LocalScratchPostgres, StackError
-from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
+from tiering.model.backup import UNREFRESHED, Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import EXAMPLE, parse_instant
@@ -88,7 +87,8 @@ class LogicalBackups(StoreBackups):
                 for dumped, url in zip(manifest, urls, strict=True):
                     with connect_autocommit(url, backup.backup_id) as connection:
                         table_bytes |= measure_dumped_tables(connection, dumped.name)
-            details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte"))
+            empty_views = [remark for remark in remarks if remark.startswith(UNREFRESHED)]
+            details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte", empty_views))
             row_counts = _row_counts(manifest)
             details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)
             details.update(objects=len(backup.objects), bytes=backup.size_bytes)
@@ -238,6 +238,7 @@ class LogicalBackups(StoreBackups):
             if details is not None:
                 # pg_restore stops after the last entry that it needs, which may be before the last part.
                 verify_objects(vault, replace(backup, objects=tuple(parts)), details)
+        remarks.sort(key=lambda remark: not remark.startswith((UNREFRESHED, "WARNING")))  # these must not be cut off
         if len(remarks) > _REMARKS_MAX:
             log.warning("restore of %s: %s", backup.backup_id, "; ".join(remarks[_REMARKS_MAX:]))
         return remarks[:_REMARKS_MAX]
@@ -256,11 +257,11 @@ class LogicalBackups(StoreBackups):
                 "the test restore of this backup needs a server with TimescaleDB",
                 SCRATCH_HINT,
             )
-        initdb = find_dump_tools(manifest[0].major_version).program("initdb")
+        extensions = {extension.name for dumped in manifest for extension in dumped.extensions if extension.is_used}
+        tools = find_dump_tools(manifest[0].major_version, extensions)
         try:
-            return cleanup.enter_context(
-                LocalScratchPostgres(self.scratch_dir, find_programs).start_empty(initdb)
-            ).url()
+            scratch = LocalScratchPostgres(self.scratch_dir, lambda *_: tools.bin)
+            return cleanup.enter_context(scratch.start_empty(tools.program("initdb"))).url()
         except (StackError, errors.VerificationError) as exc:
             # The server is still empty, so its failure must not mark the backup FAILED.
             raise errors.SettingsError("start", "a scratch server", exc.cause, SCRATCH_HINT) from exc

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Collection
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from typing import cast
@@ -147,12 +148,12 @@ def describe_omitted(relations: list[str]) -> str:
     )
 
 
-def find_dump_tools(major: int) -> PgTools:
+def find_dump_tools(major: int, extensions: Collection[str] = ()) -> PgTools:
     """Find pg_dump and pg_restore of this PostgreSQL major version or a later one; raise SettingsError if missing."""
     default_bin = None
     with suppress(StackError):
         default_bin = find_postgres_bin()
-    if directory := find_programs(major, default_bin):
+    if directory := find_programs(major, default_bin, extensions):
         return PgTools(directory)
     if major_version(default_bin) > major:
         return PgTools(default_bin)

@@ -5,7 +5,7 @@ Source for TimescaleDB: the functions in sql/restoring.sql of https://github.com
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
@@ -27,6 +27,7 @@ from tiering.backup.stores.postgres.dump_destination import (
 from tiering.backup.stores.postgres.dump_programs import DumpArchive, list_definitions
 from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_tables
 from tiering.backup.stores.postgres.programs import PgTools
+from tiering.model.backup import UNREFRESHED
 from tiering.model.time_settings import SqlSettings
 from tiering.stores.postgres.connection import Postgres, classify_sqlstate, execute, fetch, fetch_value, map_errors
 from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
@@ -43,6 +44,9 @@ _SKIP_TRIGGERS = "SET session_replication_role = replica"
 
 A dump's rows are not ordered to satisfy foreign keys, and already include what triggers would add.
 """
+_REFRESH = "REFRESH MATERIALIZED VIEW"
+_EMPTY_VIEWS = """SELECT format('%s %s ', schemaname, matviewname), format('%I.%I', schemaname, matviewname)
+                  FROM pg_matviews WHERE NOT ispopulated"""
 _LOCKS_PER_TABLE = 20
 """A generous estimate of the locks needed to create a table with its type, indexes, constraints and TOAST table."""
 _LOCKS_MAX = "SELECT current_setting('max_locks_per_transaction')::int * current_setting('max_connections')::int"
@@ -153,15 +157,57 @@ def restore_dump(
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_post_restore()")
 
         failures = archive.run_entries(optional, url, connection, options, is_strict=False)
-        remarks += [f"a privilege or another optional object is missing: {failure.message}" for failure in failures]
+        for failure in failures:
+            if not failure.statement.startswith(_REFRESH):
+                remarks.append(f"a privilege or another optional object is missing: {failure.message}")
         if use is not DumpUse.SCRATCH:
             remarks += _restore_owners(connection, dumped, only_schemas=sets_owners)
             # Partitioned tables are not in this list. Analyzing them would read their foreign partitions.
             for table in dumped.tables:
                 try_statement(connection, "ANALYZE {}", sql.SQL(table))
         remarks += _restore_settings(connection, dumped, use)
+        remarks += _refresh_views(url, dumped, entries, use)
         execute(connection, f"DROP SCHEMA {UNFINISHED_SCHEMA}")
     return list(dict.fromkeys(remarks))
+
+
+def _refresh_views(
+    url: SecretStr, dumped: DumpedDatabase, entries: Sequence[dumps.ArchiveEntry], use: DumpUse
+) -> list[str]:
+    """Refresh the materialized views that the dump failed to fill, and return remarks on those that stay empty.
+
+    The dump's own attempt has an empty search_path, which breaks functions that use unqualified names. This new session
+    has the database's restored search_path.
+    """
+    remarks = []
+    with connect_autocommit(url, f"the database for {dumped.name}") as connection:
+        if preamble := _build_preamble(connection, dumped, skips_triggers=False):
+            execute(connection, preamble)
+        views = {f"MATERIALIZED VIEW DATA {label}": name for label, name in fetch(connection, _EMPTY_VIEWS)}
+        for entry in entries:  # each follows the views that it reads
+            view = next((name for prefix, name in views.items() if entry.text.startswith(prefix)), None)
+            if view is None:
+                continue
+            try:
+                execute(connection, f"{_REFRESH} {view}")
+            except psycopg2.Error as exc:
+                if connection.closed:
+                    raise
+                remarks.append(_describe_empty_view(view, exc, use))
+    return remarks
+
+
+def _describe_empty_view(view: str, error: psycopg2.Error, use: DumpUse) -> str:
+    reason = error.diag.message_primary
+    is_name_unknown = error.pgcode in ("42883", "42P01") and bool(error.diag.context)
+    # From version 17 on, a refresh ignores the session's search_path.
+    remedy = "give its functions their own search_path with `ALTER FUNCTION … SET search_path`"
+    if use is DumpUse.SCRATCH and is_name_unknown:
+        return f"{UNREFRESHED} ({view}: {reason}; {remedy})"
+    if use is DumpUse.SCRATCH:  # a temporary server has no user mappings, and so cannot read foreign tables
+        return f"the materialized view {view} was not refreshed: {reason}"
+    first_step = remedy if is_name_unknown else "remove that cause"
+    return f"WARNING: the materialized view {view} is empty ({reason}): {first_step}, and run `{_REFRESH} {view}`"
 
 
 def _build_preamble(connection: Connection, dumped: DumpedDatabase, *, skips_triggers: bool) -> str:

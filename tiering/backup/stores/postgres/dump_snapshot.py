@@ -72,7 +72,7 @@ _COLUMNS = """
     FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NOT NULL"""
 _DATABASE = """SELECT datname, pg_encoding_to_char(encoding), datcollate, datctype
                FROM pg_database WHERE datname = current_database()"""
-_EXTENSIONS = """
+EXTENSIONS = """
     WITH RECURSIVE member (extension, classid, objid) AS (
         SELECT oid, tableoid, oid FROM pg_extension
         UNION SELECT extension, d.classid, d.objid FROM member m JOIN pg_depend d
@@ -191,7 +191,7 @@ def describe_database(connection: Connection, tiered_tables: Collection[str]) ->
         encoding=encoding,
         collation=collation,
         ctype=ctype,
-        extensions=[DumpedExtension(*row) for row in fetch(connection, _EXTENSIONS)],
+        extensions=[DumpedExtension(*row) for row in fetch(connection, EXTENSIONS)],
         tables={relation.name: (0, "") for relation in relations if relation.kind == "r"},
         omitted=sorted(omitted_names),
         omitted_keys=fetch(connection, keys_query, (list(omitted),)),

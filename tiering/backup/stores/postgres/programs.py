@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -41,13 +41,28 @@ PACKAGES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/homebrew/op
 """Where Debian, Red Hat and Homebrew install the programs of each major version, outside PATH."""
 
 
-def find_programs(major: int, first: Path | None = None) -> Path | None:
-    """Return the directory with the programs of a major version, or None if they are not installed."""
+def find_programs(major: int, first: Path | None = None, extensions: Collection[str] = ()) -> Path | None:
+    """Return the directory with the programs of a major version, or None if they are not installed.
+
+    If there are several installations, the first of those that lack the fewest `extensions` is chosen.
+    """
     places = (first, None, *(Path(place.format(major)) for place in PACKAGES))
-    for directory in places:
-        if major_version(directory) == major:
-            return directory or Path(str(shutil.which("postgres") or shutil.which("pg_waldump"))).resolve().parent
-    return None
+    directories = (
+        directory or Path(str(shutil.which("postgres") or shutil.which("pg_waldump"))).resolve().parent
+        for directory in places
+        if major_version(directory) == major
+    )
+    if not extensions:
+        return next(directories, None)
+    return min(directories, key=lambda found: len(PgTools(found).list_missing(extensions)), default=None)
+
+
+def describe_installation(major: int, extensions: Collection[str]) -> str:
+    """Return the remedy for a machine whose PostgreSQL lacks these extensions."""
+    return (
+        f"Install PostgreSQL {major} with {', '.join(extensions)} on this machine, from your system's packages or in a "
+        "directory on PATH. Tiering then chooses it for test restores and drills."
+    )
 
 
 @functools.cache
@@ -167,14 +182,16 @@ class PgTools:
             options.append("--link")
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
-    def of_version(self, server_version: int, subject: str) -> PgTools:
+    def of_version(self, server_version: int, subject: str, extensions: Collection[str] = ()) -> PgTools:
         """Return a `PgTools` for the server's major version, because other versions report its WAL as corrupt.
+
+        An installation that has the `extensions` is preferred.
 
         Raises:
             SettingsError: The programs of that version are not installed.
         """
         major = server_version // 10_000
-        if (directory := find_programs(major, self.bin)) is not None:
+        if (directory := find_programs(major, self.bin, extensions)) is not None:
             return PgTools(directory)
         cause = (
             f"this WAL needs PostgreSQL {major}, but the programs in {self.bin or 'PATH'} have version "
@@ -182,6 +199,18 @@ class PgTools:
         )
         hint = f"Install PostgreSQL {major} on this machine, or put the directory of its programs first on PATH."
         raise SettingsError("read the WAL of", subject, cause, hint)
+
+    def list_missing(self, extensions: Collection[str]) -> list[str]:
+        """Return those of the extensions that this installation lacks."""
+        assert self.bin is not None
+        # Some distributions package pg_config separately, so their usual directories are searched too.
+        shares = [self.bin.parent / "share", self.bin.parent / "share/postgresql"]
+        if self.bin.is_relative_to("/usr/lib/postgresql"):
+            shares.append(Path("/usr/share/postgresql", self.bin.parent.name))
+        with suppress(TieringError):
+            shares.append(Path(self.run("pg_config", "--sharedir").strip()))
+        present = {file.stem for share in shares for file in share.glob("extension/*.control")}
+        return sorted(set(extensions) - present)
 
     def has_library(self, name: str) -> bool:
         """Return whether this installation has a shared library; False if pg_config cannot be run."""
