@@ -9,7 +9,7 @@ STAMP := $(VENV)/.installed
 PY := $(VENV)/bin/python
 # The stack and the demo need only these extras. The other targets add the test tools and the benchmarks' peers.
 EXTRAS := embedded,demo,httpfs
-TEST_EXTRAS := $(EXTRAS),test,bench
+TEST_EXTRAS := $(EXTRAS),azure,test,bench
 TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
 PYTHON ?=
@@ -209,7 +209,7 @@ lowest: oldest newest $(TEST_STAMP) ## run `make oldest` and `make newest`; then
 	build/lowest/bin/python -m tests.matrix --only "PostgreSQL 18" "Redis 8"
 
 ENGINES := build/engines
-engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
+engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, Valkey, Patroni, Kubernetes, Prometheus, MinIO, Garage or Azurite; downloads them to build/
 	@bash infra/fetch_engines.sh $(ENGINES)
 	export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
@@ -220,6 +220,7 @@ engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, 
 	  tests/matrix/test_journeys.py tests/query/auto/test_tree.py tests/query/test_readable_tables.py::test_postgis_is_read_and_moved_back_unchanged \
 	  tests/backup/test_older_postgres.py::test_{a_backup_is_proven_and_restored_to_the_row,incremental_backup_is_refused_where_the_server_cannot_take_one} \
 	  tests/lifecycle/rows/test_space.py::test_pg_repack_{is_used_where_installed_and_is_no_migration,outlasts_the_owners_timeouts_but_not_an_endless_transaction} \
+	  tests/{stores/objects/test_azure,onboarding/test_azure_lake,recovery/test_azure}.py 'tests/twin/test_histories.py::test_a_short_random_history[azure]' \
 	  tests/monitor/test_restore_obstacles.py tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 client: $(STAMP) ## build the wheel of tiering-client in build/

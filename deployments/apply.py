@@ -30,6 +30,7 @@ from tiering.config.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_refe
 from tiering.context import load_policies
 from tiering.embedded import ServerCommand, inherited_environment, run_tool
 from tiering.launch import command_of
+from tiering.model.buckets import names_azure
 from tiering.model.text import one_line
 from tiering.settings import (
     configured_policies,
@@ -241,7 +242,7 @@ def lake_of(settings: dict[str, str]) -> str:
     lake, _, endpoint = settings.get("TIERING_LAKE", "").partition("?endpoint=")
     host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", endpoint or settings.get("TIERING_S3_URL", ""))
     if lake and not lake.startswith("s3://"):
-        return ""
+        return lake if names_azure(lake) else ""
     if lake and not host:
         return lake
     bucket = settings.get("TIERING_LAKE_BUCKET", "tiering-lake")

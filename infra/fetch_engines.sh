@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# For `make engines`: fetches the servers and programs that only some tests need, from conda-forge and Debian.
+# For `make engines`: fetches the servers and programs that only some tests need, from conda-forge, Debian and npm.
 # Only the programs themselves are linked into DIRECTORY, which the tests put on PATH. What is already there is kept.
 # Usage: fetch_engines.sh DIRECTORY
 set -euo pipefail
@@ -33,6 +33,13 @@ fi
 if [ ! -e minio ]; then
   from_conda s3 minio-server=2025.01.20 garage=2.2
   ln -sf s3/bin/{garage,minio} .
+fi
+
+# Microsoft's emulator of Azure Blob Storage. Later versions need Node.js 22.
+if [ ! -e azurite-blob ]; then
+  command -v npm >/dev/null || { echo "make: this needs Node.js 20 or later, with npm, for Azurite" >&2; exit 1; }
+  npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$PWD/azurite" azurite@3.35.0
+  ln -sf azurite/node_modules/.bin/azurite-blob .
 fi
 
 for version in 14 15 16 17; do

@@ -63,6 +63,10 @@ def pytest_configure() -> None:
     os.environ["COLUMNS"] = str(PIPE_COLUMNS)
     # Otherwise Typer adds and deletes this in each in-process command, and a thread that copies the environment fails.
     os.environ["PYDANTIC_DISABLE_PLUGINS"] = "1"
+    # Otherwise a test that lacks Azurite's key would ask the machine's metadata service, or use `az login`.
+    for name in [name for name in os.environ if name.startswith("AZURE_")]:
+        del os.environ[name]
+    os.environ["AZURE_TOKEN_CREDENTIALS"] = "EnvironmentCredential"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     share_no_lock_with_forks()
 
@@ -223,3 +227,13 @@ def _drop_fresh(stack: Stack, databases: list[str], name: str) -> None:
         # SeaweedFS drops a bucket with its contents, except locked objects; those go with the session's stack.
         with contextlib.suppress(stack.s3.client().exceptions.ClientError):
             stack.s3.client().delete_bucket(Bucket=f"{name.replace('_', '-')}-{kind}")
+
+
+@pytest.fixture(scope="session")
+def azurite() -> Iterator[Any]:
+    """Microsoft's emulator of Azure Blob Storage. Each test uses containers of its own."""
+    from tests.support.servers.azurite import run_azurite, skip_without_azurite
+
+    skip_without_azurite()
+    with run_azurite() as server:
+        yield server

@@ -1,14 +1,34 @@
 """TIERING_LAKE, and the settings that follow from it. No request is sent."""
 
 import os
+import random
+from contextlib import suppress
 
 import pytest
+from pydantic import SecretStr
 
 from deployments.apply import lake_of
+from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.embedded import find_given_services
+from tiering.model.buckets import is_azure, location_url, parse_lake, parse_remote
 from tiering.settings import load_settings
 from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.postgres.urls import parse_url
+
+AZURE = "https://acme.blob.core.windows.net/lake/shop"
+ADVICE = {
+    "gs://lake": "endpoint=https://storage.googleapis.com",
+    "https://storage.googleapis.com/lake": "endpoint=https://storage.googleapis.com",
+    "az://lake/shop": "write https://ACCOUNT.blob",
+    "https://acme.blob.core.windows.net": "write https://ACCOUNT.blob",
+    "https://portal.azure.com/#view": "write https://ACCOUNT.blob",
+    f"{AZURE}?sv=1&sig=secret": "put a SAS token in",
+    "https://acme.blob.core.windows.net/My_Lake": "lowercase letters",
+    "http://127.0.0.1:10000/devstoreaccount1/lake": "for Azurite",
+    "https://lake.s3.eu-west-1.amazonaws.com/shop": "write the bucket as s3://",
+    "sftp://host/lake": "not supported",
+}
 
 
 @pytest.fixture
@@ -62,7 +82,42 @@ def test_the_address_can_name_the_server_which_then_also_holds_the_backups(load,
     )
 
 
-@pytest.mark.parametrize("lake", ["/mnt/lake", "s3://company/lake"])
+@pytest.mark.parametrize(
+    "address",
+    [f"{AZURE}/", "abfss://lake@acme.dfs.core.windows.net/shop", "wasbs://lake@ACME.blob.core.windows.net/shop"],
+)
+def test_each_form_of_an_azure_address_names_one_location_and_needs_no_s3(load, address):
+    settings = load(LAKE=address, BACKUP_BUCKET=address.replace("shop", "backups"))
+    assert (settings.lake_bucket, settings.s3_url) == ("lake@acme.dfs.core.windows.net/shop", "")
+    assert open_backup_location(settings).location("x") == "abfss://lake@acme.dfs.core.windows.net/backups/x"
+    assert "s3" in find_given_services()
+
+
+def test_any_text_is_refused_or_gives_a_location_that_parses_to_itself():
+    dice = random.Random(choose_seed())
+    schemes = ["https://", "abfss://", "s3://", "az://", ""]
+    parts = ["acme.blob.core.windows.net", "acme.dfs.core.chinacloudapi.cn", "lake@", "/lake", "/", "/a.b", *"@?#.:[ "]
+    accepted = set()
+    for _ in range(20_000):
+        text = dice.choice(schemes) + "".join(dice.choices(parts, k=dice.randrange(5)))
+        with suppress(ValueError):
+            accepted.add(parse_remote(text))
+    assert any(map(is_azure, accepted))
+    for location in accepted - {""}:
+        assert parse_remote(location) == parse_lake(location_url(location)) == location
+
+
+@pytest.mark.parametrize(
+    ("scheme", "advice"),
+    [("mysql", "only PostgreSQL and MongoDB"), ("postgresql+psycopg2", "without the name of a driver")],
+)
+def test_the_url_of_another_database_says_what_to_write(scheme, advice):
+    with pytest.raises(errors.SettingsError, match=advice) as caught:
+        parse_url(SecretStr(f"{scheme}://owner:hunter2@127.0.0.1:1/shop"), "hot PostgreSQL")
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("lake", ["/mnt/lake", "s3://company/lake", AZURE])
 def test_backups_and_files_never_go_to_a_default_name_on_aws(load, lake):
     settings = load(LAKE=lake)
     assert settings.files_bucket == ""
@@ -78,16 +133,20 @@ def test_backups_and_files_never_go_to_a_default_name_on_aws(load, lake):
         ({}, r"TIERING_LAKE or TIERING_S3_URL.*`tiering run`, which offers a directory"),
         *(({"LAKE": lake}, "absolute path") for lake in ("lake", "~/lake", "/", "/a/../b", "file://host/a", "s3://")),
         *(({"LAKE": f"/mnt/a{character}b"}, "misread the character") for character in "=*?[{#%\\\n"),
-        ({"LAKE": "gs://lake"}, "only the S3 API"),
+        *(({"LAKE": address}, advice) for address, advice in ADVICE.items()),
+        ({"LAKE": AZURE, "FILES_BUCKET": f"{AZURE}-files"}, "must be an S3 bucket"),
+        ({"LAKE": AZURE, "AZURE_CONNECTION_STRING": "only-a-key"}, "AccountName=NAME;AccountKey=KEY"),
+        ({"LAKE": AZURE, "BACKUP_BUCKET": AZURE, "BACKUP_S3_URL": "http://a.invalid"}, "remove TIERING_BACKUP_S3_URL"),
+        ({"LAKE": AZURE, "BACKUP_BUCKET": "file:///mnt/backups"}, "in TIERING_BACKUP_DIR"),
         *(
             ({"LAKE": f"s3://lake?{option}"}, "write s3://bucket/prefix.endpoint=")
             for option in ("", "region=eu", "endpoint=", "endpoint=host:9000", "endpoint=http://key:secret@host")
         ),
         ({"LAKE": "s3://lake?endpoint=http://a.invalid", "S3_URL": "http://b.invalid"}, "names another server"),
         ({"LAKE": "/mnt/lake", "LAKE_BUCKET": "tiering-lake"}, "TIERING_LAKE_BUCKET names another location"),
-        ({"S3_URL": "http://127.0.0.1:1", "LAKE_BUCKET": "/mnt/lake"}, "write bucket or bucket/prefix"),
+        ({"S3_URL": "http://127.0.0.1:1", "LAKE_BUCKET": "/mnt/lake"}, "a directory belongs in TIERING_LAKE"),
         *(({"S3_URL": url}, "belongs in TIERING_LAKE") for url in ("s3://lake", "file:///mnt/lake", "/mnt/lake")),
-        *(({"S3_URL": url}, "only the S3 API") for url in ("az://lake", "https://a.blob.core.windows.net")),
+        *(({"S3_URL": url}, "for Azure, write") for url in ("az://lake", "https://a.blob.core.windows.net")),
     ],
 )
 def test_a_mistake_is_refused_with_what_to_write(load, variables, text):

@@ -26,6 +26,7 @@ DRIVERS = (
     "bson",
     "boto3",
     "botocore",
+    "azure",
     "kubernetes",
     "pyiceberg",
     "duckdb",

@@ -36,12 +36,21 @@ from tiering.compat.shipped_policy import (
     policy_of_release,
     recorded_release,
 )
-from tiering.config import aws, prefect_api
+from tiering.config import aws, azure, prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.backup import REREAD_PERCENT
-from tiering.model.buckets import check_endpoint, is_directory, normalize_location, parse_lake, split_lake_endpoint
+from tiering.model.buckets import (
+    check_endpoint,
+    is_azure,
+    is_s3,
+    names_azure,
+    parse_bucket,
+    parse_lake,
+    parse_remote,
+    split_lake_endpoint,
+)
 from tiering.model.catalogs import parse_catalogs
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
@@ -67,7 +76,7 @@ OptionalUrl = Annotated[SecretStr | None, BeforeValidator(lambda url: url or Non
 """The type of an optional server URL. An empty environment variable means no server, even if `.env` sets a URL."""
 
 S3Url = Annotated[str, AfterValidator(check_endpoint)]
-BucketLocation = Annotated[str, AfterValidator(normalize_location)]
+BucketLocation = Annotated[str, AfterValidator(parse_bucket)]
 AwsAccount = Annotated[str, Field(pattern=r"^([0-9]{12})?$")]
 DatabaseKinds = Annotated[str, Field(pattern=r"^((postgresql|mongodb)(, ?(postgresql|mongodb))?)?$")]
 
@@ -85,7 +94,13 @@ class LakeLocation(BaseSettings):
         default="",
         description="Tiering stores the Parquet files of moved rows here. Write the absolute path of a directory, or "
         "`s3://bucket/prefix`. The bucket is on AWS, unless you append `?endpoint=https://host:port` or set "
-        "`TIERING_S3_URL`. See docs/reference/object-stores.md.",
+        "`TIERING_S3_URL`. For Azure, write `https://ACCOUNT.blob.core.windows.net/CONTAINER/PREFIX`. "
+        "See docs/reference/object-stores.md.",
+    )
+    azure_connection_string: SecretStr = Field(
+        default=SecretStr(""),
+        description="This is the connection string of your Azure storage account, with its key or a SAS token. Without "
+        "it, Tiering uses the `AZURE_*` variables, a managed identity or `az login`.",
     )
 
     @model_validator(mode="before")
@@ -106,7 +121,8 @@ class LakeLocation(BaseSettings):
             # On AWS, a bucket with one of the default names would be a stranger's.
             defaults = {"files_bucket": ""} | ({} if values.get("backup_s3_url") else {"backup_bucket": ""})
             derived["s3_url"] = ""
-            if not is_directory(location) or values.get("files_bucket") or values.get("backup_bucket"):
+            has_s3_backups = values.get("backup_bucket") and not names_azure(values["backup_bucket"])
+            if is_s3(location) or values.get("files_bucket") or has_s3_backups:
                 derived["s3_region"] = values.get("s3_region") or aws.find_region(os.environ)
                 derived["s3_url"] = aws.find_s3_endpoint(os.environ, derived["s3_region"])
         return {name: value for name, value in (defaults | values | derived).items() if name in cls.model_fields}
@@ -114,7 +130,18 @@ class LakeLocation(BaseSettings):
     @field_validator("lake_bucket", check_fields=False)
     @classmethod
     def _check_lake_bucket(cls, location: str, info: ValidationInfo) -> str:
-        return location if info.data.get("lake") else normalize_location(location)
+        if info.data.get("lake"):
+            return location
+        if location.startswith("s3://"):
+            raise ValueError("write bucket or bucket/prefix here, or put this address in TIERING_LAKE")
+        return parse_bucket(location)
+
+    @field_validator("azure_connection_string", "backup_azure_connection_string", check_fields=False)
+    @classmethod
+    def _check_connection_string(cls, text: SecretStr) -> SecretStr:
+        if text:
+            azure.parse_connection_string(text.get_secret_value())
+        return text
 
 
 class BackupLocation(LakeLocation):
@@ -146,8 +173,15 @@ class BackupLocation(LakeLocation):
         description="This setting is the S3 region of the backup bucket. The default is `TIERING_S3_REGION` "
         "if the backups are on the server in `TIERING_S3_URL`, and otherwise `us-east-1`.",
     )
-    backup_bucket: BucketLocation = Field(
-        default="tiering-backup", description="Tiering stores backups, and the archived WAL and oplog, in this bucket."
+    backup_bucket: Annotated[str, AfterValidator(parse_remote)] = Field(
+        default="tiering-backup",
+        description="Tiering stores backups, and the archived WAL and oplog, in this bucket. For Azure, write "
+        "`https://ACCOUNT.blob.core.windows.net/CONTAINER/PREFIX`.",
+    )
+    backup_azure_connection_string: SecretStr = Field(
+        default=SecretStr(""),
+        description="If the backups are in another Azure storage account than the lake, set this to its connection "
+        "string. The default is `TIERING_AZURE_CONNECTION_STRING`.",
     )
     s3_owner: AwsAccount = Field(
         default="",
@@ -175,6 +209,13 @@ class BackupLocation(LakeLocation):
         if url and not re.fullmatch(r"https?://[^/@\s]+(/\S*)?", url):
             raise ValueError("write https://host:port, without credentials")
         return url or None
+
+    @field_validator("backup_bucket")
+    @classmethod
+    def _check_backup_bucket(cls, location: str, info: ValidationInfo) -> str:
+        if is_azure(location) and info.data.get("backup_s3_url"):
+            raise ValueError("this is an address on Azure, so remove TIERING_BACKUP_S3_URL")
+        return location
 
 
 class TransferSettings(BaseSettings):
@@ -595,6 +636,7 @@ class RecoverySettings(BackupLocation, TransferSettings):
         if (
             not url
             and not info.data.get("lake")
+            and not is_azure(info.data.get("backup_bucket", ""))
             and not any(info.data.get(name, "malformed") for name in ("backup_dir", "backup_s3_url"))
         ):
             raise ValueError("this setting is required if there is no other backup location")
@@ -775,7 +817,9 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
     if not (settings.backup_dir or settings.backup_s3_url or "backup_bucket" in settings.model_fields_set):
         raise SettingsError("read", str(file), "the file does not set a backup location", hint)
     lake = () if settings.s3_url else ("s3_url", "s3_access_key", "s3_secret_key", "s3_region")
-    unset_fields = {*lake, "backup_bucket"} - settings.model_fields_set
+    unset_fields = {*lake, "backup_bucket", "azure_connection_string"} - settings.model_fields_set
+    if settings.backup_s3_url and is_azure(own.backup_bucket):  # a container's address is no name for a bucket
+        unset_fields.discard("backup_bucket")
     return settings.model_copy(update={name: getattr(own, name) for name in unset_fields})
 
 
@@ -938,6 +982,11 @@ def _exported_variables() -> dict[str, str]:
 def is_instance_metadata_disabled() -> bool:
     """Return whether AWS_EC2_METADATA_DISABLED stops botocore from asking EC2 for the machine's credentials."""
     return os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
+
+
+def find_azure_login(account: str) -> azure.AzureLogin:
+    """Return the credentials for a storage account from the variables of Azure's own tools, if they have any."""
+    return azure.find_login(os.environ, account)
 
 
 def read_ca_bundle() -> str:

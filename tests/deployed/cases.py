@@ -30,7 +30,7 @@ class Case:
         files: name → text of the files that the policy names.
         settings: the fixture that has its databases and buckets. Without one, `tiering up` starts servers.
         expired_at: a time that is past the retention; None if the policy keeps rows indefinitely.
-        in_directory: its lake is a directory, and it has no S3 setting.
+        lake: `s3`, or `directory` or `azure`, with which it has no S3 setting.
     """
 
     policy: str
@@ -39,7 +39,7 @@ class Case:
     files: dict[str, str] = field(default_factory=dict)
     settings: str | None = "fresh_settings"
     expired_at: datetime | None = datetime(2010, 6, 15, tzinfo=UTC)
-    in_directory: bool = False
+    lake: str = "s3"
 
 
 def code_blocks(page, language):
@@ -154,9 +154,10 @@ CASES = {
     "two-databases-logical-backups": Case(
         SHOP_POLICY + LOGICAL_BACKUPS, SHOP_SOURCES, SHOP_TABLES, settings="fresh_two_database_settings"
     ),
-    "directory": Case(
-        SHOP_POLICY.replace(", storage: {STANDARD_IA: 2y}", ""), SHOP_SOURCES, SHOP_TABLES, in_directory=True
-    ),
+    **{
+        lake: Case(SHOP_POLICY.replace(", storage: {STANDARD_IA: 2y}", ""), SHOP_SOURCES, SHOP_TABLES, lake=lake)
+        for lake in ("directory", "azure")
+    },
     "manual-tutorial": Case(
         complete_policies(TUTORIAL)[0],
         (Table("orders", "INSERT INTO orders VALUES (%(id)s, 'u-1', 1, 10, %(at)s)", "id, created_at"), FAMILY[1]),

@@ -35,9 +35,10 @@ class DeployedProject(CrashableInstallation):
         self._row_ids = itertools.count(1)
         if settings:
             Installation.configured(settings.model_copy(update={"scratch_dir": self.scratch}), directory)
-            if case.in_directory:
+            if case.lake != "s3":
+                lake = settings.lake if case.lake == "azure" else directory / "冷 lake"
                 lines = re.sub(r"(?m)^TIERING_(S3_\w+|\w+_BUCKET|LAKE)=.*\n", "", (directory / ".env").read_text())
-                (directory / ".env").write_text(f"{lines}TIERING_LAKE='{directory}/冷 lake'\n")
+                (directory / ".env").write_text(f"{lines}TIERING_LAKE='{lake}'\n")
             self.environment |= dotenv_values(directory / ".env")  # `up` starts no server whose URL is exported
         for name, text in {"policies.yaml": case.policy, **case.files}.items():
             (directory / "deployments" / name).write_text(text)

@@ -95,7 +95,7 @@ def rehydrate(project, name):
 
 def repair_lake(project, name):
     """The run brings back the deleted objects of every dataset, from the bucket's earlier versions."""
-    if project.case.in_directory:  # it has no earlier versions, so the run only reads
+    if project.case.lake != "s3":  # it has no earlier versions, so the run only reads
         project.run_deployment(name)
         return
     locations = project.ledger("SELECT location FROM tiering.unit WHERE tier = 'cold'")

@@ -1,6 +1,7 @@
 """A real worker runs every deployment of each case, and the rows equal a plain twin after each."""
 
 import pytest
+from pydantic import SecretStr
 
 from tests.deployed.cases import CASES, COLD_TIMES, HOT_AT, IDLE_CASE, WARM_AT, complete_policies
 from tests.deployed.project import deployed
@@ -44,6 +45,10 @@ def test_every_dataset_has_a_source_and_every_deployment_a_step(case):
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_every_deployment_does_its_work(case, prefect_client, request):
     settings = case.settings and request.getfixturevalue(case.settings)
+    if case.lake == "azure":
+        azurite = request.getfixturevalue("azurite")
+        login = SecretStr(azurite.login)
+        settings = settings.model_copy(update={"lake": azurite.address("deployed"), "azure_connection_string": login})
     with deployed(case, settings, prefect_client) as project:
         for at in filter(None, (case.expired_at, *COLD_TIMES, WARM_AT, HOT_AT)):
             project.write(at)
@@ -55,7 +60,9 @@ def test_every_deployment_does_its_work(case, prefect_client, request):
                     project.compare_with_twin()
         assert project.completed == set(names) == deployments_of(case)
         project.ok("fsck", "--deep")
-        if case.in_directory:
+        if case.lake == "azure":
+            assert any(azurite.container("deployed").list_blob_names(name_starts_with="lake/orders/"))
+        if case.lake == "directory":
             assert any(project.directory.glob("* lake/lake/orders/**/*.parquet"))
             assert not any(project.directory.glob(".stack/s3/*"))
 

@@ -22,7 +22,7 @@ from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.lifecycle import document_effects, table_effects  # noqa: F401 - or each fork would import them
 
-SERVERS = ("hot_pg_url", "hot_mongo_url", "s3_url")
+SERVERS = ("hot_pg_url", "hot_mongo_url", "s3_url", "azure_connection_string")
 PAUSE_SECONDS_MAX = 5
 _PAUSED = "paused"
 _SQL_WRITE = re.compile(rb"\b(INSERT INTO|UPDATE \S+ (\w+ )?SET|DELETE FROM|ALTER TABLE|DROP TABLE|FROM STDIN)\b")
@@ -96,7 +96,7 @@ def _run(world, words, change, results, resumed):
     if "TIERING_LAKE=" in settings:
         sys.addaudithook(partial(_count_file_change, wire))
     for name in filter(lambda name: f"TIERING_{name.upper()}=" in settings, SERVERS):
-        port = urlsplit(world.site.setting(name)).port
+        port = urlsplit(world.site.setting(name).rpartition("BlobEndpoint=")[2]).port
         settings = re.sub(rf"(?<=127\.0\.0\.1:){port}\b", str(_start_relay(port, wire)), settings)
     site = Installation(world.directory / "killed")
     site.directory.mkdir(exist_ok=True)

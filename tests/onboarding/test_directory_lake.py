@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 import duckdb
@@ -16,7 +16,7 @@ from pyiceberg.table import StaticTable
 
 from tests.hints.following import follow, printed_command, refusal_of
 from tests.support.iceberg_reader import iceberg_reader
-from tests.support.setups.directory_lake import DirectoryInstallation
+from tests.support.setups.directory_lake import ERASE, DirectoryInstallation, sweep_later
 from tests.support.setups.installation import NOW
 from tiering import errors
 from tiering.context import open_current_stores
@@ -24,7 +24,6 @@ from tiering.recovery import copy_lake
 from tiering.stores.objects.lake_directory import LakeDirectory, MovePhase
 from tiering.stores.objects.opening import open_unguarded_bucket
 
-ERASE = ("erase", "--user", "buyer-1", "--reason", "request")
 NEED_THE_LAKE = [
     ("install",),
     ("run", "to-cold", "--at", NOW + timedelta(days=400)),
@@ -83,12 +82,6 @@ def mounted(directory, size):
         yield directory
     finally:
         subprocess.run(["umount", "--lazy", directory], check=True)
-
-
-def sweep_later(site):
-    """Sweep as if the undo window and the grace period were over."""
-    site.set_policy(("undo_window: 1d, grace: 1d", "undo_window: 0h, grace: 0h"))
-    return site.tiering("sweep", "--at", max(NOW, datetime.now(UTC)) + timedelta(seconds=1))
 
 
 def kill_move(site, target, point):

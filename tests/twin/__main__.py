@@ -19,7 +19,7 @@ from tests.twin.draw import FORMS, draw_history
 from tests.twin.run import run_history
 from tests.twin.world import Servers
 
-READS = dict.fromkeys(FORMS, 490) | {"documents": 430, "views": 250, "keys": 250, "updates": 250, "directory": 250}
+READS = dict.fromkeys(FORMS, 490) | {"documents": 430} | dict.fromkeys(("views", "keys", "updates", *FORMS[-2:]), 250)
 """Enough for 400 comparisons. The other reads end in an error by design, or have nothing to compare."""
 
 
@@ -53,12 +53,12 @@ def run_form(form, servers, arguments):
 
 def main():
     parser = make_parser("tests.twin", __doc__, seeds=50)
-    parser.add_argument("--form", choices=FORMS, help="default: all")
+    parser.add_argument("--form", choices=FORMS, help="default: all but azure, which needs build/engines on PATH")
     parser.add_argument("--reads", type=int, help="in each history; default: enough for 400 comparisons")
     arguments = parser.parse_args()
     with shared_stack() as stack, one_redis() as redis, shared_prefect(stack) as prefect:
         servers = Servers(stack, redis, prefect)
-        rows = [run_form(form, servers, arguments) for form in FORMS if arguments.form in (None, form)]
+        rows = [run_form(form, servers, arguments) for form in ([arguments.form] if arguments.form else FORMS[:-1])]
     merge(arguments.out, rows)
     for row in rows:
         say(row)

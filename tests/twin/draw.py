@@ -15,13 +15,13 @@ from tests.twin.migrations import MIGRATIONS
 from tests.twin.updates import INTERRUPTIONS
 from tests.twin.world import SETTINGS
 
-FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates", "in-place", "directory")
+FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys", "updates", "in-place", "directory", "azure")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn. The form `keys` is `rows`
 with each kind of time-ordered key, and with views for every third seed. The form `updates` has `tiering update` on each
 of the three in turn, with views for every fourth seed. Half of the histories of ordinary tables and collections
 have `move_when`. The form `in-place` is `rows` without a warm tier. It has views for every third seed, and updates
-with an erasure for every other third. The form `directory` is each of the others in turn, with the lake in a
-directory."""
+with an erasure for every other third. The forms `directory` and `azure` are each of the others in turn, with the lake
+in a directory or on Azurite."""
 
 OWN_TYPES = ("enum", "composite")
 """A table with one of these types moves in batches."""
@@ -38,10 +38,10 @@ VIEW_READS_FACTOR = 4
 
 def draw_history(form, seed, reads):
     """Draw a history with this many reads. Its units grow older as it proceeds, so that each is read in every tier."""
-    if form == "directory":
-        others = FORMS[:-1]
+    if form in ("directory", "azure"):
+        others = FORMS[:-2]
         history = draw_history(others[seed % len(others)], seed // len(others), reads)
-        return replace(history, world=replace(history.world, in_directory=True))
+        return replace(history, world=replace(history.world, lake=form))
     random = Random(f"{form} {seed}")
     has_views = form == "views"
     has_updates = form == "updates"

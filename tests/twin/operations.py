@@ -38,7 +38,7 @@ class Table:
         has_subject: its symbols are people, who can be erased.
         has_move_when: the rows that `Reopen` has marked stay in the table.
         is_in_place: it has no warm tier, and every move out of the table exports its units in place if it can.
-        in_directory: its lake is a directory, and it has no S3 setting.
+        lake: `s3`, or `directory` or `azure`, with which it has no S3 setting.
     """
 
     databases: int
@@ -55,7 +55,7 @@ class Table:
     has_subject: bool = False
     has_move_when: bool = False
     is_in_place: bool = False
-    in_directory: bool = False
+    lake: str = "s3"
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Collection:
     late: str = "complete"
     strength: int = 0
     has_move_when: bool = False
-    in_directory: bool = False
+    lake: str = "s3"
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ def open_pair(world, setup, report=lambda line: None):
 
 def run_history(history, servers, report=lambda line: None):
     """Run a history in a new world, up to its first difference."""
-    with open_world(servers, history.world.databases, in_directory=history.world.in_directory) as world:
+    with open_world(servers, history.world.databases, lake=history.world.lake) as world:
         pair = open_pair(world, history.world, report)
         for number, operation in enumerate(history.operations, start=1):
             report(f"{number:4} {operation}")

@@ -4,6 +4,7 @@ import pytest
 
 from tests.history.model import Violation
 from tests.support.seeds import choose_seed
+from tests.support.servers.azurite import skip_without_azurite
 from tests.twin import operations as op
 from tests.twin.columns import TYPES
 from tests.twin.draw import FORMS, draw_history
@@ -21,9 +22,11 @@ def check(history, servers):
 
 @pytest.mark.parametrize("form", [*FORMS[:2], *(pytest.param(form, marks=pytest.mark.slow) for form in FORMS[2:])])
 def test_a_short_random_history(form, servers):
+    if form == "azure":
+        skip_without_azurite()
     counts = check(draw_history(form, choose_seed(), reads=72), servers)
     tiers = {name.rpartition(", ")[2] for name in counts if name.startswith("compared")}
-    if form == "directory":
+    if form in ("directory", "azure"):
         assert "cold" in tiers
     elif form == "in-place":
         assert counts["units: exported in place"]

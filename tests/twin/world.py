@@ -17,6 +17,7 @@ from redis import Redis
 
 from tests.history.shared_world import SharedServerEnvironment
 from tests.history.world import EAST
+from tests.support.servers.azurite import run_azurite
 from tests.support.servers.prefect_server import OnDemandPrefectServer
 from tests.support.setups.access_client import OneRedis, until_values_are_taken
 from tiering.access import Budgets, open_access
@@ -63,12 +64,13 @@ class TwinEnvironment(SharedServerEnvironment):
     postgres: an asyncpg connection to the `hot` and to the `warm` database.
     """
 
-    def __init__(self, directory, servers, databases, *, in_directory=False):
+    def __init__(self, directory, servers, databases, *, lake="s3"):
         super().__init__(directory, servers.stack, is_one_database=databases == 1)
-        self.in_directory = in_directory
+        self.lake = lake
         self.prefect = servers.prefect
         self._redis_url = servers.redis.url.get_secret_value()
         self._open = ExitStack()
+        self._azurite = self._open.enter_context(run_azurite()) if lake == "azure" else None
         self._redis = self._open.enter_context(Redis.from_url(self._redis_url))
         self._loop = self._open.enter_context(start_blocking_portal())
         self._connections = self._open.enter_context(ExitStack())
@@ -96,8 +98,11 @@ class TwinEnvironment(SharedServerEnvironment):
 
     def write_settings(self, region, settings):
         more = {"redis_url": self._redis_url, "journal_dir": self.directory / "journal"}
-        if self.in_directory:
+        if self.lake != "s3":
             settings = {name: value for name, value in settings.items() if not re.search("^s3_|_bucket$|^backup", name)}
+        if self._azurite:
+            more |= {"lake": self._azurite.address("lake/twin"), "azure_connection_string": self._azurite.login}
+        elif self.lake == "directory":
             more["lake"] = self.directory / "冷 lake"
         return super().write_settings(region, settings | more)
 
@@ -161,14 +166,16 @@ class TwinEnvironment(SharedServerEnvironment):
         """The Iceberg catalog, opened as docs/reference/reading-the-lake.md shows."""
         url = self.site.setting("warm_pg_url").replace("postgresql://", "postgresql+psycopg2://")
         properties = {"uri": f"{url}{'&' if '?' in url else '?'}options=-csearch_path%3Dtiering", "s3.region": EAST}
-        if self.in_directory:  # its path is not in LATIN1, which SETTINGS may have made this reader's encoding
+        if self._azurite:
+            properties["adls.connection-string"] = self._azurite.login
+        elif self.lake == "directory":  # its path is not in LATIN1, which SETTINGS may have made this reader's encoding
             properties["uri"] += "&client_encoding=utf8"
         for name, setting in (
             ("endpoint", "url"),
             ("access-key-id", "access_key"),
             ("secret-access-key", "secret_key"),
         ):
-            if not self.in_directory:
+            if self.lake == "s3":
                 properties[f"s3.{name}"] = self.site.setting(f"s3_{setting}")
         catalog = SqlCatalog("tiering", **properties)
         self._connections.callback(catalog.engine.dispose)
@@ -176,10 +183,10 @@ class TwinEnvironment(SharedServerEnvironment):
 
 
 @contextmanager
-def open_world(servers, databases, *, in_directory=False):
+def open_world(servers, databases, *, lake="s3"):
     with (
         tempfile.TemporaryDirectory(prefix="tiering-twin-") as name,
-        closing(TwinEnvironment(Path(name), servers, databases, in_directory=in_directory)) as world,
+        closing(TwinEnvironment(Path(name), servers, databases, lake=lake)) as world,
     ):
         world.open()
         yield world

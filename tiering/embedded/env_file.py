@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tiering.compat.shipped_policy import RELEASE_VARIABLE
 from tiering.embedded.state import env_line, write_private
+from tiering.model.buckets import names_azure
 from tiering.settings import read_text, read_variables
 
 BACKUP_KEY = "TIERING_BACKUP_KEY"
@@ -54,7 +55,8 @@ def update_env(
     updates = dict(variables)
     lines = [(line.partition("=")[0].strip(), line) for line in (read_text(file) if file.exists() else "").splitlines()]
     set_names = {name for name, line in lines if line.partition("=")[2].strip()}
-    if "TIERING_BACKUP_S3_URL" in set_names:
+    is_on_azure = any(name == "TIERING_BACKUP_BUCKET" and names_azure(line) for name, line in lines)
+    if "TIERING_BACKUP_S3_URL" in set_names or is_on_azure:
         updates.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
     if set_names & {RELEASE_VARIABLE, DATABASE_URL} or DATABASE_URL not in updates:
         updates.pop(RELEASE_VARIABLE, None)  # the database may be older than the stack

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from tiering.errors import PermanentError
 from tiering.lifecycle.plan import ErasureRequest
+from tiering.model.buckets import is_azure, location_url
 from tiering.model.subjects import (
     COLLATED_PREFIX,
     PARENT_KEY_PREFIX,
@@ -262,8 +263,15 @@ UNTIL_REPEATED = "that is resolved, and the erasure is repeated"
 def soft_delete_limits(url: str, bucket: str) -> list[str]:
     """Return a caveat for the certificate if the storage provider keeps deleted objects by default.
 
-    The S3 API reveals neither this soft-delete setting nor the objects that it keeps.
+    The S3 API reveals neither this soft-delete setting nor the objects that it keeps. On Azure, a role for the data
+    may not read the account's settings.
     """
+    if is_azure(bucket):
+        return [
+            f"the files deleted from {location_url(bucket)}, if the storage account keeps them: Azure's soft delete "
+            "does for its retention period, and blob versioning until you delete the old versions",
+            "the blocks of interrupted uploads, which Azure keeps for 7 days",
+        ]
     # Source: https://cloud.google.com/storage/docs/soft-delete
     if not (urlsplit(url).hostname or "").endswith(".googleapis.com"):
         return []

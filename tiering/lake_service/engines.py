@@ -10,7 +10,7 @@ import threading
 from contextlib import ExitStack, suppress
 
 from tiering import errors
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import is_s3
 from tiering.query import connect_to_lake, map_errors, open_engine
 from tiering.stores.opening import Stores
 
@@ -30,8 +30,8 @@ class Engine:
             self.connection = cleanup.enter_context(open_engine(stores, f"{memory_bytes}B", threads=1))
             connect_to_lake(self.connection, stores.objects)
             self.connection.execute(_SETTINGS)
-            # httpfs is not loaded for a directory, or if botocore makes the requests.
-            if not (is_directory(stores.lake_bucket) or self.connection.filesystem_is_registered("s3")):
+            # httpfs is not loaded for a directory or Azure, or if botocore makes the requests.
+            if is_s3(stores.lake_bucket) and not self.connection.filesystem_is_registered("s3"):
                 self.connection.execute("SET httpfs_connection_caching = true")
             self.close = cleanup.pop_all().close
 

@@ -39,8 +39,47 @@ _URL_SCHEME = re.compile(URL_SCHEME_PATTERN)
 _SEGMENT = re.compile(r"[A-Za-z0-9._-]+")
 # A directory's path is part of a `file://` URL, which some engines decode and others do not.
 _UNSAFE_IN_PATH = re.compile(r"[=*?\[{#%\\\x00-\x1f\x7f\ud800-\udfff]")
-_OTHER_CLOUDS = ("gs", "gcs", "az", "azure", "abfs", "abfss", "wasb", "wasbs")
-_OTHER_CLOUD_ADVICE = f"only the S3 API is supported; see {REFERENCE} for the stores that offer it"
+_AZURE_SCHEMES = ("az", "azure", "abfs", "abfss", "wasb", "wasbs")
+_AZURE_HOST = re.compile(
+    r"([a-z0-9]{3,24})\.(?:blob|dfs)\.(core\.(?:windows\.net|chinacloudapi\.cn|usgovcloudapi\.net))"
+)
+_AZURE_CONTAINER = re.compile(r"(?=.{3,63}$)[a-z0-9]+(-[a-z0-9]+)*")
+AZURE_FORM = "https://ACCOUNT.blob.core.windows.net/CONTAINER/PREFIX"
+
+_AZURE_ADVICE = f"for Azure, write {AZURE_FORM} in TIERING_LAKE or TIERING_BACKUP_BUCKET"
+_AZURITE_ADVICE = (
+    "for Azurite, write https://devstoreaccount1.blob.core.windows.net/CONTAINER/PREFIX, and put its connection "
+    "string in TIERING_AZURE_CONNECTION_STRING"
+)
+_GOOGLE_ADVICE = (
+    "for Google Cloud Storage, set TIERING_LAKE=s3://BUCKET/PREFIX?endpoint=https://storage.googleapis.com, and put "
+    f"HMAC keys in TIERING_S3_ACCESS_KEY and TIERING_S3_SECRET_KEY; it cannot hold backups (see {REFERENCE})"
+)
+_WEB_ADVICE = (
+    "write the bucket as s3://BUCKET/PREFIX and, unless it is on AWS, put its server's address in TIERING_S3_URL or "
+    f"TIERING_BACKUP_S3_URL (see {REFERENCE})"
+)
+_SCHEME_ADVICE = {"gs": _GOOGLE_ADVICE, "gcs": _GOOGLE_ADVICE} | dict.fromkeys(_AZURE_SCHEMES, _AZURE_ADVICE)
+_DOMAIN_ADVICE = {
+    "cloud.google.com": _GOOGLE_ADVICE,
+    "azure.com": _AZURE_ADVICE,
+    "windows.net": _AZURE_ADVICE,
+    "chinacloudapi.cn": _AZURE_ADVICE,
+    "usgovcloudapi.net": _AZURE_ADVICE,
+    "console.aws.amazon.com": _WEB_ADVICE,
+    "dash.cloudflare.com": _WEB_ADVICE,
+}
+"""What to write instead of an address that is certainly not that of an S3 server, such as a provider's console."""
+
+
+@dataclass(frozen=True, slots=True)
+class AzureLocation:
+    """The parts of a location on Azure Blob Storage. `prefix` is empty or ends with a slash."""
+
+    account: str
+    account_url: str
+    container: str
+    prefix: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +149,10 @@ def check_endpoint(text: str) -> str:
             "write a server's address here, as http(s)://host:port; a directory or s3://bucket/prefix belongs in "
             "TIERING_LAKE, or for backups in TIERING_BACKUP_DIR or TIERING_BACKUP_BUCKET"
         )
-    if scheme in _OTHER_CLOUDS or (urlsplit(text).hostname or "").endswith(".core.windows.net"):
-        raise ValueError(_OTHER_CLOUD_ADVICE)
+    if advice := _find_advice(text):
+        raise ValueError(advice)
+    if text and scheme not in ("http", "https"):
+        raise ValueError("write the server's address as http(s)://host:port")
     parse_endpoint(text)
     return text
 
@@ -130,23 +171,111 @@ def split_lake_endpoint(text: str) -> tuple[str, str]:
     return address, check_endpoint(option.removeprefix("endpoint="))
 
 
+def _find_advice(url: str) -> str:
+    """Return what to write instead of a URL that belongs to another cloud's API or to a console, or else ""."""
+    address = urlsplit(url)
+    for domain, advice in _DOMAIN_ADVICE.items():
+        if f".{address.hostname}".endswith(f".{domain}") and ".cloudapp." not in address.netloc:  # a virtual machine
+            return advice
+    return _SCHEME_ADVICE.get(address.scheme, "")
+
+
 def parse_lake(text: str) -> str:
-    """Return the location that a value of TIERING_LAKE names: a directory's absolute path, or `bucket/prefix`.
+    """Return the location that a value of TIERING_LAKE names: a directory's absolute path, or that of `parse_remote`.
 
     Raises:
         ValueError: The text is neither, or the path has a character that query engines would misread.
     """
-    scheme, _, rest = split_lake_endpoint(text)[0].partition("://")
-    if scheme == "s3" and rest:
-        return normalize_location(rest)
-    if scheme in _OTHER_CLOUDS:
-        raise ValueError(_OTHER_CLOUD_ADVICE)
+    text = split_lake_endpoint(text)[0]
+    scheme, _, rest = text.partition("://")
+    if rest and scheme != "file" and is_object_url(text):
+        return parse_remote(text)
     path = PurePosixPath(unquote(rest) if scheme == "file" else text)
     if path.root != "/" or not path.name or ".." in path.parts:
-        raise ValueError("write the absolute path of a directory, or s3://bucket/prefix")
+        raise ValueError(f"write the absolute path of a directory, s3://bucket/prefix, or {AZURE_FORM}")
     if unsafe := _UNSAFE_IN_PATH.search(str(path)):
         raise ValueError(f"query engines would misread the character {unsafe[0]!r}, so choose a path without it")
     return str(path)
+
+
+def parse_remote(text: str) -> str:
+    """Return `bucket/prefix` for an S3 bucket, and `container@account.dfs.core.windows.net/prefix` for Azure.
+
+    Either is the URL that Iceberg records, without its scheme, and is itself accepted.
+
+    Raises:
+        ValueError: The text is no such address. The message says what to write, and does not quote the text.
+    """
+    if text.startswith(("/", "file://")):
+        raise ValueError("a directory belongs in TIERING_LAKE, or for backups in TIERING_BACKUP_DIR")
+    if not is_object_url(text):
+        return _parse_azure(f"abfss://{text}") if is_azure(text) else normalize_location(text)
+    address = urlsplit(text)
+    if address.scheme in ("s3", "s3a"):
+        return normalize_location(text.partition("://")[2])
+    if _AZURE_HOST.fullmatch(address.hostname or ""):
+        return _parse_azure(text)
+    if advice := _find_advice(text):
+        raise ValueError(advice)
+    if (address.hostname or "").endswith("storage.googleapis.com"):
+        raise ValueError(_GOOGLE_ADVICE)
+    if address.path.startswith("/devstoreaccount1"):
+        raise ValueError(_AZURITE_ADVICE)
+    if address.scheme in ("http", "https", "oss", "cos", "cosn", "r2", "b2", "minio"):
+        raise ValueError(_WEB_ADVICE)
+    raise ValueError(
+        f"this kind of store is not supported; use a mounted directory, s3://bucket/prefix or {AZURE_FORM}"
+    )
+
+
+def _parse_azure(url: str) -> str:
+    address = urlsplit(url)
+    host = _AZURE_HOST.fullmatch(address.netloc.rpartition("@")[2].lower())
+    if address.query or address.fragment:
+        raise ValueError("put a SAS token in TIERING_AZURE_CONNECTION_STRING, as SharedAccessSignature")
+    path = address.path.removeprefix("/")
+    container, at_sign, _ = address.netloc.rpartition("@")
+    if not at_sign:
+        container, _, path = path.partition("/")
+    if not (host and container):
+        raise ValueError(_AZURE_ADVICE)
+    if not _AZURE_CONTAINER.fullmatch(container):
+        raise ValueError("a container's name has 3 to 63 lowercase letters, digits and single hyphens")
+    prefix = normalize_location(path)
+    if any(segment.endswith(".") for segment in prefix.split("/")):
+        raise ValueError("on Azure, no part of a prefix may end with a dot")
+    return f"{container}@{host[1]}.dfs.{host[2]}/{prefix}".removesuffix("/")
+
+
+def parse_bucket(text: str) -> str:
+    """Return `bucket/prefix` for a setting that only an S3 bucket can fill. Raise ValueError for any other address."""
+    location = parse_remote(text)
+    if is_azure(location):
+        raise ValueError("this must be an S3 bucket; Azure can only be named in TIERING_LAKE and TIERING_BACKUP_BUCKET")
+    return location
+
+
+def split_azure_location(location: str) -> AzureLocation:
+    """Split a location on Azure, as `parse_remote` returns it."""
+    name, prefix = split_location(location)
+    container, _, host = name.partition("@")
+    account, _, domain = host.partition(".dfs.")
+    return AzureLocation(account, f"https://{account}.blob.{domain}", container, prefix)
+
+
+def is_azure(location: str) -> bool:
+    """Return whether a location is in a container of Azure Blob Storage."""
+    return "@" in location.partition("/")[0]
+
+
+def names_azure(text: str) -> bool:
+    """Return whether an unparsed setting has the host of an Azure storage account."""
+    return _AZURE_HOST.search(text.lower()) is not None
+
+
+def is_s3(location: str) -> bool:
+    """Return whether a location is in an S3 bucket. Only there does Tiering use versions, locks and storage classes."""
+    return not (is_directory(location) or is_azure(location))
 
 
 def is_directory(location: str) -> bool:
@@ -155,13 +284,24 @@ def is_directory(location: str) -> bool:
 
 
 def describe_location(location: str) -> str:
-    """Return "directory PATH" or "bucket NAME", for messages."""
+    """Return "directory PATH", "bucket NAME" or "Azure location URL", for messages."""
+    if is_azure(location):
+        return f"Azure location {location_url(location)}"
     return f"{'directory' if is_directory(location) else 'bucket'} {location}"
 
 
 def location_url(location: str) -> str:
-    """Return the URL of a directory or of `bucket/prefix`, which the URLs of its objects begin with."""
-    return f"file://{location}" if is_directory(location) else f"s3://{location}"
+    """Return the URL of a location, which the URLs of its objects begin with."""
+    if is_directory(location):
+        return f"file://{location}"
+    return f"abfss://{location}" if is_azure(location) else f"s3://{location}"
+
+
+def server_name(location: str) -> str:
+    """Return the name under which `tiering doctor` lists a location."""
+    if is_directory(location):
+        return location
+    return f"azure/{location}" if is_azure(location) else f"s3/{location}"
 
 
 def normalize_location(text: str) -> str:

@@ -26,7 +26,7 @@ from tiering.context.saved_policy import SavedPolicy
 from tiering.errors import PolicyError, SettingsError, TieringError
 from tiering.hooks.loader import load_platform
 from tiering.model.backup import StoreName
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import is_azure, is_directory
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_backups
 from tiering.monitor.data import (
@@ -110,7 +110,7 @@ def open_targets(settings: Settings, every_seconds: float, *, records: bool = Tr
         reuse_seconds = (MINUTE_POLLS - 0.5) * every_seconds
         collectors["s3"] = BucketCollector(stores.objects, "s3", reuse_seconds)
         directories = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
-        if has_backups and (settings.backup_dir or settings.backup_s3_url):
+        if has_backups and (settings.backup_dir or settings.backup_s3_url or is_azure(settings.backup_bucket)):
             collectors["backups"] = BucketCollector(open_backup_location(settings), "backups", reuse_seconds)
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         directories += [Path(settings.lake_bucket, INCOMING)] if is_directory(settings.lake_bucket) else []

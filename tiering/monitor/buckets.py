@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from tiering import errors
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import server_name
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.onboarding import (
     EXPIRY_HINT,
@@ -29,7 +29,7 @@ def check_capabilities(settings: Settings, stores: Stores, unreachable: Collecti
     owner of the buckets.
     """
     for name, bucket in used_buckets(settings, stores).items():
-        server = bucket.bucket if is_directory(bucket.bucket) else f"s3/{bucket.bucket}"
+        server = server_name(bucket.bucket)
         if server in unreachable:
             continue
         try:

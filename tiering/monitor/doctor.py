@@ -38,7 +38,7 @@ from tiering.lifecycle.schema import (
 )
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import is_directory, server_name
 from tiering.model.servers import BucketFacts
 from tiering.monitor.api import Check
 from tiering.monitor.backup_trial import with_backup_trial
@@ -269,13 +269,14 @@ def _check_buckets(settings: Settings, stores: Stores, stack_dir: Path) -> Itera
     if is_directory(settings.lake_bucket):
         yield from _run_check(settings.lake_bucket, partial(check_lake_directory, stores))
     else:
-        yield from _run_check(f"s3/{settings.lake_bucket}", partial(_inspect_bucket, "lake", stores.objects, locked))
+        inspect_lake = partial(_inspect_bucket, "lake", stores.objects, locked)
+        yield from _run_check(server_name(settings.lake_bucket), inspect_lake)
     if needs_files_bucket(stores.policies):
         needs_versions = has_file_datasets(stores.policies)
         inspect_files = partial(_inspect_bucket, "files", stores.files, needs_versions=needs_versions)
         yield from _run_check(f"s3/{settings.files_bucket}", inspect_files)
     if backed_up_stores(settings):
-        name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
+        name = str(settings.backup_dir or server_name(settings.backup_bucket))
         yield from _run_check(name, partial(_check_backup_location, name, settings, stack_dir))
 
 

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.backup import initialize_location
 from tiering.backup.api import backed_up_stores
 from tiering.lifecycle.schema import has_file_datasets
-from tiering.model.buckets import is_nested
+from tiering.model.buckets import is_azure, is_nested
 from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import is_same_location, open_backup_location, require_backup_capability
@@ -51,6 +51,9 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
         with suppress(errors.SettingsError):  # reported where the location is used
             if isinstance(location := open_backup_location(settings), Bucket):
                 buckets[VAULT] = location
+    if stores.policies.regions and VAULT in buckets and is_azure(buckets[VAULT].bucket):
+        cause = "`regions` mirrors the backups, which Tiering cannot do from Azure"
+        raise errors.Unsupported("use", buckets[VAULT].location(""), cause, "Keep the backups on S3 or in a directory.")
     if settings.backup_dir and is_same_location(stores.objects, open_backup_location(settings)):
         cause = f"the lake {stores.lake_bucket} and the backup directory {settings.backup_dir} overlap"
         raise errors.SettingsError("use", "TIERING_BACKUP_DIR", cause, "Keep the backups on another disk.")

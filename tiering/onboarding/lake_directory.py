@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tiering import errors
 from tiering.model import Dataset, Form
-from tiering.model.buckets import is_directory, parse_lake
+from tiering.model.buckets import describe_location, is_s3, parse_lake
 from tiering.policy.kinds import list_s3_needs
 from tiering.stores.hints import NEEDS_S3_HINT
 from tiering.stores.objects.client import FILES_BUCKET_HINT
@@ -24,7 +24,7 @@ def require_suitable_stores(stores: Stores, datasets: Sequence[Dataset], *, enab
         if dataset.form is Form.FILES and not stores.files.bucket:
             cause = "a dataset of files needs an S3 bucket of its own, and none is configured"
             raise errors.Unsupported("install", dataset.name, cause, FILES_BUCKET_HINT)
-    if not is_directory(stores.lake_bucket):
+    if is_s3(stores.lake_bucket):
         return
     if not stores.lake_bucket.isascii():
         _require_utf8(stores)
@@ -34,7 +34,7 @@ def require_suitable_stores(stores: Stores, datasets: Sequence[Dataset], *, enab
     for dataset in datasets:
         needs += list_s3_needs(dataset)
     if needs:
-        cause = f"the lake is the directory {stores.lake_bucket}, but {', and '.join(needs)}"
+        cause = f"the lake is the {describe_location(stores.lake_bucket)}, but {', and '.join(needs)}"
         raise errors.Unsupported("install", "the policy", cause, NEEDS_S3_HINT)
 
 

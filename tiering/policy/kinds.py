@@ -89,7 +89,7 @@ def needs_files_bucket(policies: Policies) -> bool:
 
 
 def list_s3_needs(dataset: Dataset) -> list[str]:
-    """Describe the keys of a table or collection that a lake in a directory cannot honor."""
+    """Describe the keys of a table or collection that only a lake on S3 can honor."""
     needs = []
     if dataset.has_rows and dataset.lock:
         needs.append(f"`lock` of {dataset.name} needs S3 Object Lock")

@@ -24,7 +24,7 @@ from tiering.lifecycle import run_fsck
 from tiering.lifecycle.plan import ChainLink, FindingCode, find_breaks
 from tiering.model import StorageClass
 from tiering.model.backup import StoreName
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import is_s3
 from tiering.model.recovery import Objectives, Probe, ProbeQuery
 from tiering.model.text import plural
 from tiering.policy.kinds import row_datasets
@@ -78,7 +78,7 @@ def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore
     # Settings falls back to the environment, which may name the primary's servers and the real backup location. These
     # addresses are therefore overridden, also for the stores that were not restored.
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
-    values |= {"lake": "", "backup_dir": None, "backup_s3_url": None}
+    values |= {"lake": "", "backup_dir": None, "backup_s3_url": None, "backup_bucket": "tiering-backup"}
     values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}
 
     for tier in ("hot", "warm"):
@@ -98,13 +98,13 @@ def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore
             }
             lake_facts = copy.facts
     values |= {key: site[key] for key in ("lake_bucket", "files_bucket") if key in site}
-    # Unlike a bucket's name, the recorded path would lead to production's lake. So its files are read elsewhere.
+    # Unlike a bucket's name, a recorded path or Azure address would lead to production's lake, so the copy is read.
     recorded_lake = lake_facts.get("recorded_directory") or site.get("lake_bucket", "")
-    if is_directory(recorded_lake):
+    if not is_s3(recorded_lake):
         values |= dict.fromkeys(("lake", "lake_bucket"), lake_facts.get("directory", _NO_DIRECTORY))
 
     settings = Settings(_env_file=None, **values)  # type: ignore[call-arg]
-    if is_directory(recorded_lake):
+    if not is_s3(recorded_lake):
         settings = settings.model_copy(update={"lake_bucket": recorded_lake})
     with open_stores(settings, parse_policies(site["policies"], "the policy file in the backups")) as stores:
         # Each store is restored to a slightly different point, and the probes only read.

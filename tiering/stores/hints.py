@@ -17,4 +17,5 @@ MOVED_LAKE_HINT = (
     "Correct TIERING_LAKE or TIERING_LAKE_BUCKET. If you have moved Tiering's data files to that location, run "
     "`tiering reconcile`."
 )
+LAKE_TO_S3_HINT = "Keep the lake on S3. To move a directory there, run `tiering lake move s3://BUCKET/PREFIX`."
 NEEDS_S3_HINT = "Remove that key from the policy file, or keep the lake on S3."

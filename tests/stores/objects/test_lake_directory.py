@@ -1,27 +1,15 @@
 """The directory that holds a lake: the contract of an object store, its marker, and what it refuses."""
 
-import hashlib
 import io
 import stat
-from datetime import UTC, datetime
 
 import pytest
 
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
+from tests.stores.objects.plain_calls import DATA, KEY, NEEDS_S3, SHA256
 from tiering import errors
 from tiering.stores.objects.lake_directory import LakeDirectory, LakeMove, MovePhase
 from tiering.stores.ports import Bucket
-
-DATA = b"data"
-SHA256 = hashlib.sha256(DATA).hexdigest()
-KEY = f"lake/orders/year=2025/20250101-g1-{SHA256[:16]}.parquet"
-NEEDS_S3 = {
-    "lock": lambda store: store.lock(KEY, datetime.now(UTC)),
-    "enable": lambda store: store.enable_object_lock(),
-    "class": lambda store: store.change_class(KEY, "GLACIER_IR", ""),
-    "put in class": lambda store: store.put_new("new", io.BytesIO(DATA), 4, SHA256, storage_class="STANDARD_IA"),
-    "put over": lambda store: store.put_restored("new", io.BytesIO(DATA), 4, SHA256, None, may_lock=False, over=True),
-}
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tests.support.setups.installation import NOW, Installation
@@ -13,6 +14,7 @@ datasets:
   orders: {class: history, table: public.orders, hot: postgresql, warm: postgresql, time_column: at, key: [id],
            unit: 1mo, subject: buyer}
 """
+ERASE = ("erase", "--user", "buyer-1", "--reason", "request")
 FOLDER = "我的 项目 (it's, new)"
 
 
@@ -70,3 +72,9 @@ class DirectoryInstallation(Installation):
         """Compare the rows of all tiers with the plain copy."""
         rows = self.ok("query", "SELECT id, buyer, note FROM orders ORDER BY id", "--json").json["rows"]
         assert list(map(tuple, rows)) == self.sql("SELECT id, buyer, note FROM plain ORDER BY id")
+
+
+def sweep_later(site):
+    """Sweep as if the undo window and the grace period were over."""
+    site.set_policy(("undo_window: 1d, grace: 1d", "undo_window: 0h, grace: 0h"))
+    return site.tiering("sweep", "--at", max(NOW, datetime.now(UTC)) + timedelta(seconds=1))

@@ -30,7 +30,7 @@ from tiering.context import load_policies
 from tiering.embedded import scratch_directory, scratch_objects
 from tiering.errors import AccessDenied, BadArgument, HeldError, NotFound, PermanentError, PolicyError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import describe_location, is_s3
 from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
@@ -200,7 +200,7 @@ class LakeBackups(StoreBackups):
             buckets: dict[str, Bucket] = {}
             facts: dict[str, Any] = {}
             names = _recorded_names(backup)
-            if is_directory(names.get(LAKE, "")):
+            if not is_s3(names.get(LAKE, "")):
                 folder = scratch.enter_context(scratch_directory(self.scratch_dir, "tiering-scratch-"))
                 lake = LakeDirectory(folder.absolute() / "lake")
                 lake.initialize()
@@ -249,9 +249,10 @@ def buckets_in_use(settings: Settings) -> dict[str, Bucket]:
 def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, Bucket]:
     """Open the buckets named in a backup at `endpoint`, keyed by role ("lake" or "files")."""
     names = _recorded_names(backup)
-    if is_directory(names.get(LAKE, "")):
-        hint = f"Restore it `{IN_PLACE}`. `tiering lake move` can then move the lake to a bucket."
-        raise BadArgument("restore", backup.backup_id, "this is the backup of a lake in a directory", hint)
+    if not is_s3(names.get(LAKE, "")):
+        hint = f"Restore it `{IN_PLACE}`. `tiering lake move` can then move a directory to a bucket."
+        cause = f"this is the backup of a lake in the {describe_location(names[LAKE])}"
+        raise BadArgument("restore", backup.backup_id, cause, hint)
     return _open_buckets(names, endpoint)
 
 

@@ -68,7 +68,7 @@ def init(
 
 @lake_app.command("move")
 def move(
-    target: Annotated[str, typer.Argument(help="The new location: s3://bucket/prefix, or a directory.")],
+    target: Annotated[str, typer.Argument(help="The new location, as you would write it in TIERING_LAKE.")],
     as_json: Json = False,
 ) -> None:
     """Move the lake from a directory to a bucket or directory.

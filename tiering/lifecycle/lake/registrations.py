@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 from tiering.errors import SettingsError, StoreUnavailable, TieringError, Unsupported
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import is_azure, is_directory
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import registrations
 from tiering.stores.opening import Stores
@@ -62,6 +62,9 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
             "Move the lake to a bucket with `tiering lake move s3://BUCKET/PREFIX`, or read it through its own catalog."
         )
         raise Unsupported("register the lake in", catalog_name, cause, hint)
+    if is_azure(stores.lake_bucket):
+        hint = "Read the lake through its own catalog; see docs/reference/reading-the-lake.md."
+        raise Unsupported("register the lake in", catalog_name, "only a lake on S3 can be registered", hint)
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])
     # An engine that uses the external catalog must not be able to delete the table's files.

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.schema import late_writes
 from tiering.model import Column, Dataset, Form, Reason
-from tiering.model.buckets import is_directory
+from tiering.model.buckets import describe_location, is_s3
 from tiering.model.text import plural
 from tiering.policy.inventory import TablePart
 from tiering.policy.kinds import list_s3_needs
@@ -296,10 +296,10 @@ def require_admissible(stores: Stores, dataset: Dataset) -> None:
 def require_movable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch, listing all causes, if it is unsafe to move rows of a table or its child tables.
 
-    Raise Unsupported if the policy has come to need S3 since `tiering install` accepted a directory as the lake.
+    Raise Unsupported if the policy has come to need S3 since `tiering install` accepted a lake elsewhere.
     """
-    if is_directory(stores.lake_bucket) and (needs := list_s3_needs(dataset)):
-        cause = f"the lake is the directory {stores.lake_bucket}, but {needs[0]}"
+    if not is_s3(stores.lake_bucket) and (needs := list_s3_needs(dataset)):
+        cause = f"the lake is the {describe_location(stores.lake_bucket)}, but {needs[0]}"
         raise errors.Unsupported("move rows of", dataset.name, cause, NEEDS_S3_HINT)
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection, cache_catalog(connection):

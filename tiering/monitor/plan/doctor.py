@@ -13,6 +13,7 @@ from enum import StrEnum
 
 from tiering.backup.plan import PHYSICAL_VERSION_MIN, find_physical_obstacle, takes_logical_backups
 from tiering.model.backup import BackupMethod, StoreStrategy
+from tiering.model.buckets import server_name
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.model.text import plural
 from tiering.policy.backups import longest_backup_gap
@@ -317,7 +318,7 @@ def check_bucket(
 
     `use` is `lake` (Parquet files), `backup` or `files`. `locked` lists the datasets with `lock: true`.
     """
-    server = f"s3/{bucket}"
+    server = server_name(bucket)
     if not facts.exists:
         remedy = f"Run `tiering {'backups init' if use == 'backup' else 'install'}`, or create the bucket yourself."
         yield DoctorRemark(server, use, DoctorVerdict.PROBLEM, "there is no such bucket", remedy)

@@ -1,8 +1,8 @@
-"""An fsspec file system that lets DuckDB read Parquet files from S3 through botocore.
+"""An fsspec file system that lets DuckDB read Parquet files through Tiering's own client of the store.
 
 It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used with temporary
-credentials, because httpfs cannot renew them during a long query, and for a directory that a drill has restored
-to another path.
+credentials, because httpfs cannot renew them during a long query, for Azure, and for a lake that a drill has
+restored to a directory.
 """
 
 from __future__ import annotations

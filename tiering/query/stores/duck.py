@@ -136,7 +136,7 @@ def connect_to_lake(
     """Give a DuckDB connection access to an S3 bucket, by loading extensions and setting credentials.
 
     Calling this again does nothing. The default `extensions` are enough for `read_parquet`. If the httpfs extension is
-    not installed, or the credentials are temporary, DuckDB reads the files through botocore instead.
+    not installed, or the credentials are temporary, DuckDB reads the files through `objects` instead.
 
     Raises:
         SettingsError: Another extension is not installed for this version of DuckDB.
@@ -145,7 +145,7 @@ def connect_to_lake(
     if isinstance(objects, LakeDirectory):
         objects.require_bucket()
         _load_extensions(connection, [name for name in extensions if name not in FILE_EXTENSIONS])
-        if objects.recorded_path and not connection.filesystem_is_registered("file"):
+        if objects.recorded_path and not connection.filesystem_is_registered(objects.location("").partition(":")[0]):
             _register_files(connection, objects)
         return
     with map_errors("open", "DuckDB"):

@@ -25,6 +25,7 @@ from tiering.backup import (
 from tiering.embedded import StackState, env_line, inherited_environment, write_private
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, StoreName
+from tiering.model.buckets import is_azure
 from tiering.policy.usage import referenced_files
 from tiering.recovery import baseline
 from tiering.recovery.rebuild.plan import RebuildPlan, find_logins, is_of_old_machine
@@ -195,6 +196,11 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
 
     new_values = _backup_location(kit, external) | {"TIERING_BACKUP_KEY": kit.backup_key.get_secret_value()}
     new_values |= {f"TIERING_{key.upper()}": name for key, name in plan.names.items() if key.endswith("_bucket")}
+    for name in ("azure_connection_string", "backup_azure_connection_string"):
+        # The kit's is known to work, whereas the saved one may have been rotated.
+        variable = f"TIERING_{name.upper()}"
+        if text := getattr(kit, name).get_secret_value():
+            new_values[variable] = text
     if kit.lake:
         del new_values["TIERING_LAKE_BUCKET"]
         new_values["TIERING_LAKE"] = kit.lake
@@ -214,7 +220,7 @@ def _backup_location(kit: RecoverySettings, external: Collection[str]) -> dict[s
     if kit.backup_dir:
         return {"TIERING_BACKUP_DIR": str(kit.backup_dir)}
     values = {"TIERING_BACKUP_BUCKET": kit.backup_bucket}
-    if not kit.backup_s3_url and "s3" in external:
+    if is_azure(kit.backup_bucket) or (not kit.backup_s3_url and "s3" in external):
         return values
 
     has_keys = bool(kit.backup_s3_access_key.get_secret_value())

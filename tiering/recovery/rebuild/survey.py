@@ -39,7 +39,7 @@ from tiering.embedded import (
     is_port_free,
 )
 from tiering.model.backup import IDLE_UPLOAD_SECONDS_MAX, PLATFORM, StoreName
-from tiering.model.buckets import is_directory, parse_lake
+from tiering.model.buckets import describe_location, is_directory, is_s3, parse_lake
 from tiering.policy.usage import MONGODB, used_stores
 from tiering.recovery.rebuild import configuration, dump
 from tiering.recovery.rebuild.plan import (
@@ -365,9 +365,9 @@ def _find_store_names(
         # Without a server of its own, the default name would lead to a stranger's bucket on AWS.
         if "files" not in recorded_buckets and not (saved.site.get("files_bucket") and machine.kit.s3_url):
             del names["files_bucket"]
-    elif is_directory(names["lake_bucket"]):
-        cause = f"the lake was the directory {names['lake_bucket']}, and this variable is not set"
-        hint = "Set it to that directory or, if the directory is lost, to a new location."
+    elif not is_s3(names["lake_bucket"]):
+        cause = f"the lake was the {describe_location(names['lake_bucket'])}, and this variable is not set"
+        hint = "Set it to that location or, if the lake is lost, to a new one."
         raise errors.SettingsError("rebuild with", "TIERING_LAKE", cause, hint)
     for key in names.keys() & ("lake_bucket", "files_bucket"):
         if inherited_environment().get(variable := f"TIERING_{key.upper()}", names[key]) != names[key]:

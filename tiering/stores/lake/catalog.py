@@ -37,8 +37,9 @@ from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound, NotReconciled
-from tiering.model.buckets import describe_location, is_directory, strip_scheme
+from tiering.model.buckets import describe_location, is_s3, strip_scheme
 from tiering.stores.hints import MOVED_LAKE_HINT
+from tiering.stores.objects.azure import AzureObjects
 from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite, Bucket
@@ -60,6 +61,7 @@ This limits how many entries must be rewritten when a file is added or removed.
 """
 
 _DIRECTORY = "tiering.directory"
+_AZURE = "adls.connection-string"
 _CACHED_ENTRIES_MAX = 200_000
 _SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
 
@@ -81,6 +83,7 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
             "s3.secret-access-key": objects.secret_key.get_secret_value(),
             "s3.region": objects.region,
             _DIRECTORY: str(objects.root) if isinstance(objects, LakeDirectory) else "",
+            _AZURE: objects.connection_string.get_secret_value() if isinstance(objects, AzureObjects) else "",
         },
     )
     catalog.guard = objects.guard
@@ -290,12 +293,14 @@ class ObjectFiles(FileIO):
         path = strip_scheme(location)
         # After the lake has moved, the metadata names the old bucket until a reconciliation rebuilds the table.
         if not path.startswith(f"{bucket}/"):
-            if is_directory(bucket) or is_directory(path):
+            if not (is_s3(bucket) and is_s3(path)):
                 cause = f"this file is not in the configured {describe_location(bucket)}"
                 raise NotReconciled("read", location, cause, MOVED_LAKE_HINT)
             bucket = path.partition("/")[0]
-        if is_directory(bucket):
+        if properties.get(_DIRECTORY):
             return LakeDirectory(Path(properties[_DIRECTORY]), recorded_path=bucket, guard=self.guard)
+        if not is_s3(bucket):
+            return AzureObjects(bucket, SecretStr(properties[_AZURE]), guard=self.guard)
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 

@@ -1,10 +1,11 @@
-"""Open the place where backups are stored: a directory, a bucket on the main S3 server, or one on another server."""
+"""Open the place where backups are stored: a directory, a bucket on the main S3 server or another, or Azure."""
 
 from __future__ import annotations
 
 from tiering.errors import SettingsError, Unsupported
-from tiering.model.buckets import REFERENCE, is_nested
+from tiering.model.buckets import REFERENCE, is_azure, is_nested
 from tiering.settings import RecoverySettings, RegionSettings, Settings
+from tiering.stores.objects.azure import open_container
 from tiering.stores.objects.client import TIMEOUT_SECONDS, is_aws
 from tiering.stores.objects.directory import BackupDirectory, ObjectDirectory
 from tiering.stores.objects.s3 import S3Objects
@@ -14,13 +15,15 @@ BackupObjects = Bucket | BackupDirectory
 
 NO_LOCATION_HINT = (
     "Set TIERING_BACKUP_DIR to a directory on another disk, and run `tiering backups init`. Or set "
-    "TIERING_BACKUP_BUCKET, with TIERING_BACKUP_S3_URL if the lake is not on that S3 server."
+    "TIERING_BACKUP_BUCKET, with TIERING_BACKUP_S3_URL if the lake is not on that S3 server, or to the address of "
+    "a container on Azure."
 )
 
 
 def has_backup_location(settings: Settings | RecoverySettings | RegionSettings) -> bool:
     """Return whether the settings name a location for backups. With TIERING_LAKE alone, there is none."""
-    return bool(settings.backup_dir or (settings.backup_bucket and (settings.backup_s3_url or settings.s3_url)))
+    has_server = settings.backup_s3_url or settings.s3_url or is_azure(settings.backup_bucket)
+    return bool(settings.backup_dir or (settings.backup_bucket and has_server))
 
 
 def open_backup_location(
@@ -37,6 +40,9 @@ def open_backup_location(
     """
     if settings.backup_dir:
         return BackupDirectory(settings.backup_dir)
+    if is_azure(settings.backup_bucket):
+        connection_string = settings.backup_azure_connection_string or settings.azure_connection_string
+        return open_container(settings.backup_bucket, connection_string, timeout_seconds)
     url = settings.backup_s3_url or ""
     keys = (settings.backup_s3_access_key, settings.backup_s3_secret_key)
     has_keys = bool(keys[0].get_secret_value())

@@ -16,30 +16,25 @@ import os
 import re
 import shlex
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import IO, NoReturn, Self
+from typing import IO, Self
 
-from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
 from tiering.model.buckets import S3Endpoint, location_url
 from tiering.process.files import replace_file
-from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT, NEEDS_S3_HINT
+from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT
 from tiering.stores.objects.client import is_listed
 from tiering.stores.objects.directory import INCOMING, NOT_KEYS, ObjectDirectory, fsync_folder
+from tiering.stores.objects.plain import PlainBucket
 from tiering.stores.ports import (
-    Bucket,
     ObjectStat,
-    ObjectStore,
-    ObjectVersion,
-    RestoreState,
-    RestoreStatus,
     S3Credentials,
 )
 
@@ -68,11 +63,11 @@ class LakeMove:
 
 
 @dataclass(frozen=True)
-class LakeDirectory(ObjectDirectory):
+class LakeDirectory(ObjectDirectory, PlainBucket):
     """Implements the `Bucket` interface for the directory in TIERING_LAKE. `Bucket` documents the methods.
 
     Attributes:
-        recorded_path: For a copy that a drill has restored, the original's path, which the URLs of the objects keep.
+        recorded_path: For a copy that a drill has restored, the original's location, which the objects' URLs keep.
     """
 
     recorded_path: str = field(default="", kw_only=True)
@@ -80,14 +75,11 @@ class LakeDirectory(ObjectDirectory):
     marker = ".tiering-lake"
     purpose = "lake"
     setting = "TIERING_LAKE"
+    lacks = "a directory has no"
 
     is_shared = False
-    owner = ""
     endpoint_url = "file://"
     endpoint = S3Endpoint(endpoint_url)
-    region = ""
-    access_key = SecretStr("")
-    secret_key = SecretStr("")
 
     @override
     def initialize(self) -> None:
@@ -206,30 +198,6 @@ class LakeDirectory(ObjectDirectory):
         self.require_bucket()
         return True, False, ""
 
-    def is_in_account(self) -> bool | None:
-        """Return True: a path cannot be a stranger's bucket."""
-        return True
-
-    def has_create_only(self) -> bool:
-        """Return True: a hard link never replaces a file."""
-        return True
-
-    def is_lockable(self) -> bool:
-        """Return False."""
-        return False
-
-    def enable_object_lock(self) -> None:
-        """Raise Unsupported."""
-        self._refuse("enable Object Lock on", "", "Object Lock", "Keep the lake on S3, or do without the lock.")
-
-    def default_retention(self) -> str:
-        """Return an empty string."""
-        return ""
-
-    def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:  # noqa: ARG002
-        """Return no rules."""
-        return []
-
     # Objects
 
     @override
@@ -269,10 +237,6 @@ class LakeDirectory(ObjectDirectory):
             file.seek(begin)
             return file.read(end - begin)
 
-    def versions_of(self, key: str) -> Iterator[ObjectVersion]:
-        """Yield the only version of an object, if it exists."""
-        return (version for version in self.versions(key) if version.key == key)
-
     @override
     def _walk(self, folder: str, prefix: str, after: str) -> Iterator[ObjectStat]:
         return (stat for stat in super()._walk(folder, prefix, after) if is_listed(stat.key, prefix))
@@ -284,53 +248,6 @@ class LakeDirectory(ObjectDirectory):
         with suppress(FileNotFoundError):  # another process has removed the empty folder
             fsync_folder(path.parent)
         self._require_marker("delete")
-
-    def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
-        """Delete objects by key, since each has only one version."""
-        self.delete(key for key, _ in versions)
-
-    def lock(self, key: str, until: datetime) -> None:  # noqa: ARG002
-        """Raise Unsupported."""
-        self._refuse("lock", key, "Object Lock")
-
-    def delete_expired(self, key: str, etag: str, before: datetime) -> None:  # noqa: ARG002
-        """Raise Unsupported, because only datasets of files expire by version."""
-        self._refuse("expire", key, "versions")
-
-    # Storage classes
-
-    def change_class(self, key: str, storage_class: str, if_etag: str, *, keep_source: bool = False) -> ObjectStat:  # noqa: ARG002
-        """Raise Unsupported."""
-        self._refuse("change the storage class of", key, "storage classes")
-
-    def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:  # noqa: ARG002
-        """Return the object's metadata. There is no old version to delete."""
-        return self.stat(key)
-
-    def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:  # noqa: ARG002
-        """Raise Unsupported."""
-        self._refuse("restore", key, "storage classes", "The file can be read without a restore.")
-
-    def restore_status(self, key: str) -> RestoreStatus:
-        """Return that no restore was requested; NotFound if there is no such object."""
-        self.open(key).close()
-        return RestoreStatus(RestoreState.NONE, None)
-
-    # Backups and copies
-
-    def read_attributes(self, key: str, version_id: str = "") -> dict[str, str]:  # noqa: ARG002
-        """Return no attributes; NotFound if there is no such object."""
-        self.open(key).close()
-        return {}
-
-    def put_restored(
-        self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None, *,  # noqa: ARG002
-        may_lock: bool, over: bool = False,  # noqa: ARG002
-    ) -> None:  # fmt: skip
-        """Write a new object without its attributes. `over` is refused, because the existing file would be lost."""
-        if over:
-            self._refuse("put over", key, "versions", "To replace a damaged file, run `tiering scrub`.")
-        self.put_new(key, file, size, sha256)
 
     def put_intact(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None  # noqa: ARG002
@@ -349,25 +266,3 @@ class LakeDirectory(ObjectDirectory):
                     incoming.unlink(missing_ok=True)
                 fsync_folder(self._path(key).parent)
                 self._require_marker("put")
-
-    def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
-        """Copy an object to a bucket or another directory, using `file` as a buffer. Return the object's size."""
-        self.fetch(key, file)
-        size = file.tell()
-        target.put_restored(key, file, size, self.digest(key), None, may_lock=False, over=over)
-        return size
-
-    def copy_from(self, source: ObjectStore, key: str) -> int:
-        """Copy an object into this directory, and return its size."""
-        stat = source.stat(key)
-        with source.open(key) as file:
-            self.put_new(key, file, stat.size, stat.sha256)
-        return stat.size
-
-    def is_mirrored(self, key: str) -> bool:
-        """Return False, because a directory is never a mirror; NotFound if there is no such object."""
-        self.open(key).close()
-        return False
-
-    def _refuse(self, operation: str, key: str, feature: str, hint: str = NEEDS_S3_HINT) -> NoReturn:
-        raise errors.Unsupported(operation, self.location(key), f"a directory has no {feature}", hint)

@@ -16,6 +16,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import IO, Any, BinaryIO, cast
 
 from typing_extensions import override
@@ -35,6 +36,7 @@ from tiering.stores.objects.client import is_listed, stat_from_head
 from tiering.stores.objects.dialects import content_md5
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.listing import STATS
+from tiering.stores.objects.ranges import READ_AHEAD_BYTES, RangedReader
 from tiering.stores.ports import Bucket, ObjectStat, ObjectStore, RestoreState
 
 WHOLE_BYTES_MAX = 64 << 20
@@ -47,7 +49,6 @@ for multipart uploads: in a test, three of four concurrent writers succeeded.
 PART_BYTES = 8 << 20
 _PART_COUNT_MAX = 9_000  # S3 allows 10,000
 _PARTS_AT_ONCE = 4
-_READ_AHEAD_BYTES = 1 << 20
 _READ_ATTEMPTS = 3
 
 _IF_ABSENT = {"IfNoneMatch": "*"}
@@ -273,14 +274,14 @@ class S3Objects(ClassedBucket):
 
     @override
     def open(self, key: str) -> BinaryIO:
-        reader = _RangedReader(self, key, self.stat(key).size)
-        return cast(BinaryIO, io.BufferedReader(reader, _READ_AHEAD_BYTES))
+        reader = RangedReader(self.stat(key).size, partial(self._fill, key))
+        return cast(BinaryIO, io.BufferedReader(reader, READ_AHEAD_BYTES))
 
     def read_range(self, key: str, begin: int, end: int) -> bytes:
         """Read the bytes from offset `begin` up to, but not including, `end`. The range must lie within the S3
         object.
         """
-        reader = _RangedReader(self, key, end)
+        reader = RangedReader(end, partial(self._fill, key))
         reader.seek(begin)
         return reader.readall()
 
@@ -300,7 +301,7 @@ class S3Objects(ClassedBucket):
                 with self._map_read_errors("fetch", key):
                     response = self._get_range(key, bytes_read, version_id=version_id)
                     etags.add(response.get("ETag", ""))
-                    for chunk in response["Body"].iter_chunks(_READ_AHEAD_BYTES):
+                    for chunk in response["Body"].iter_chunks(READ_AHEAD_BYTES):
                         file.write(chunk)
                         digest.update(chunk)
                         bytes_read += len(chunk)
@@ -462,59 +463,23 @@ class S3Objects(ClassedBucket):
         except (NotFound, StoreUnavailable):
             return
 
-
-class _RangedReader(io.RawIOBase):
-    """A read-only, seekable file over an S3 object. Each read sends a GET request for a byte range."""
-
-    def __init__(self, objects: S3Objects, key: str, size: int) -> None:
-        super().__init__()
-        self._objects = objects
-        self._key = key
-        self._size = size
-        self._position = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self._position
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        base = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}[whence]
-        if base + offset < 0:
-            raise ValueError(f"negative position {base + offset}")
-        self._position = base + offset
-        return self._position
-
-    def readall(self) -> bytes:
-        # The inherited method would request 8 KiB at a time.
-        data = bytearray(max(0, self._size - self._position))
-        self.readinto(data)
-        return bytes(data)
-
-    def readinto(self, buffer: Any) -> int:
-        view = memoryview(buffer).cast("B")
-        length = max(0, min(len(view), self._size - self._position))
+    def _fill(self, key: str, view: memoryview, begin: int) -> None:
+        """Fill a buffer with an object's bytes from offset `begin`, resuming if the connection breaks."""
         bytes_read = 0
         for attempt in itertools.count(1):
             try:
-                with self._objects._map_read_errors("read", self._key):
-                    while bytes_read < length:
-                        bytes_read += self._read_range(view[bytes_read:length], self._position + bytes_read)
-                break
+                with self._map_read_errors("read", key):
+                    while bytes_read < len(view):
+                        bytes_read += self._read_into(key, view[bytes_read:], begin + bytes_read)
+                return
             except StoreUnavailable:
                 if attempt == _READ_ATTEMPTS:
                     raise
                 time.sleep(0.1 * attempt)
-        self._position += length
-        return length
 
-    def _read_range(self, view: memoryview, begin: int) -> int:
+    def _read_into(self, key: str, view: memoryview, begin: int) -> int:
         """Read until the view is full or the connection breaks; return the number of bytes received."""
-        body = self._objects._get_range(self._key, begin, len(view))["Body"]
+        body = self._get_range(key, begin, len(view))["Body"]
         count = int(body.readinto(view))
         while 0 < count < len(view) and (chunk_bytes := int(body.readinto(view[count:]))):
             count += chunk_bytes

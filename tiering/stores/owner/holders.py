@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Protocol
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.model.buckets import is_azure, location_url
 from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.backups import BackupObjects, open_backup_location
@@ -83,6 +84,8 @@ class BucketClaims:
         """The bucket's address as `endpoint/bucket`, or the path of the directory."""
         if isinstance(self.objects, ObjectDirectory):
             return str(self.objects.root)
+        if is_azure(self.objects.bucket):
+            return location_url(self.objects.bucket)
         return f"{self.objects.endpoint.url}/{self.objects.bucket}"
 
     def read(self, *, is_needed: bool) -> StoreFacts:

@@ -33,6 +33,10 @@ def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
     Raises:
         SettingsError: the URL is malformed. The message does not include it.
     """
+    scheme = re.match(r"([a-z][a-z0-9+:]*)://", url.get_secret_value())
+    if scheme and scheme[1] not in ("postgresql", "postgres"):
+        cause = f"the URL begins with {scheme[0]}, which is not the address of a PostgreSQL database"
+        raise SettingsError("read settings", name, cause, _scheme_hint(scheme[1]))
     try:
         parameters = dict(parse_dsn(url.get_secret_value()))
     except psycopg2.Error as exc:  # its message may quote the password
@@ -48,6 +52,14 @@ def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
         # asyncpg does not know this value, and the OpenSSL in psycopg2's wheel searches its build directory.
         parameters["sslrootcert"] = system_ca_file()
     return parameters
+
+
+def _scheme_hint(scheme: str) -> str:
+    if "postgres" in scheme:  # the form of SQLAlchemy or JDBC
+        return "Write the URL as postgresql://user:password@host:port/database, without the name of a driver."
+    if scheme.startswith("mongodb"):
+        return "Put MongoDB's URL in TIERING_HOT_MONGO_URL. Tiering also needs a PostgreSQL database for its records."
+    return "Tiering supports only PostgreSQL and MongoDB. Write postgresql://user:password@host:port/database."
 
 
 def split_hosts(parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
