@@ -58,6 +58,7 @@ def test_a_directory_needs_no_s3_setting_and_starts_no_s3_server(load, lake):
     ("variables", "region", "url"),
     [
         ({}, "eu-west-1", "https://s3.eu-west-1.amazonaws.com"),
+        ({"AWS_REGION": "eusc-de-east-1"}, "eusc-de-east-1", "https://s3.eusc-de-east-1.amazonaws.eu"),
         ({"AWS_PROFILE": "china"}, "cn-north-1", "https://s3.cn-north-1.amazonaws.com.cn"),
         ({"AWS_PROFILE": "china", "AWS_REGION": "us-west-2"}, "us-west-2", "https://s3.us-west-2.amazonaws.com"),
         ({"AWS_REGION": "us-west-2", "S3_REGION": "eu-north-1"}, "eu-north-1", "https://s3.eu-north-1.amazonaws.com"),

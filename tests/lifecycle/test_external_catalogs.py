@@ -181,6 +181,16 @@ def test_a_glue_table_keeps_what_its_owner_added(site, properties):
         site.ok("lake", "register", "athena")
         assert (catalog.load_table(TABLE).scan().to_arrow().num_rows, read_entry()["Description"]) == (10, "Prices")
 
+        site.sql("ALTER TABLE hot.market_bars RENAME venue TO place")
+        add_cold_day(site, 898)
+        renamed = {name: read_entry()[name] for name in edited}
+        by_name = {column["Name"]: column for column in renamed["StorageDescriptor"]["Columns"]}
+        assert by_name["venue"]["Parameters"]["iceberg.field.id"] == by_name["place"]["Parameters"]["iceberg.field.id"]
+        by_name["place"]["Comment"] = "Where it was traded"
+        catalog.glue.update_table(DatabaseName="lake", TableInput=renamed)
+        add_cold_day(site, 897)
+        assert by_name["place"] in read_entry()["StorageDescriptor"]["Columns"]
+
 
 @pytest.mark.usefixtures("catalog")
 def test_an_entry_is_replaced_or_removed_only_if_needed(site, run_with_catalog):

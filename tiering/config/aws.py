@@ -24,6 +24,6 @@ def find_region(environment: Mapping[str, str]) -> str:
 
 def find_s3_endpoint(environment: Mapping[str, str], region: str) -> str:
     """Return the URL in AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL, or else that of Amazon S3 in a region."""
-    domain = "amazonaws.com.cn" if region.startswith("cn-") else "amazonaws.com"
+    domain = {"cn": "amazonaws.com.cn", "eusc": "amazonaws.eu"}.get(region.partition("-")[0], "amazonaws.com")
     configured = environment.get("AWS_ENDPOINT_URL_S3") or environment.get("AWS_ENDPOINT_URL")
     return configured or f"https://s3.{region}.{domain}"

@@ -8,6 +8,7 @@ import io
 import pickle
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -18,9 +19,11 @@ from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
+from tiering.query import hash_object
 from tiering.settings import Settings
 from tiering.stores.objects.classes import COPIED_FROM
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.objects.probe import probe_bucket
+from tiering.stores.objects.s3 import S3Objects, has_lock
 from tiering.stores.ports import RestoreState
 
 LADDER = ("STANDARD_IA", "GLACIER_IR", "DEEP_ARCHIVE")
@@ -427,3 +430,40 @@ def test_server_error_stops_a_class_change_and_a_missing_feature_does_not(settin
         assert not answers
     finally:
         store._client.meta.events.unregister(f"after-call.s3.{operation}", fail)
+
+
+@pytest.mark.parametrize("unit", ["Days", "Years"])
+def test_copies_keep_an_event_hold(moto: Moto, unit: str) -> None:
+    """Neither moto nor SeaweedFS has event holds, so the header is added to moto's answers."""
+    store = made(on_moto(moto), versioned=True)
+    put(store, "x", b"data")
+    hold = {"ObjectLockMode": "COMPLIANCE", "ObjectLockEventHold": "ON", f"ObjectLockEventHoldDuration{unit}": 3}
+    sent = []
+
+    def add_hold(parsed: dict[str, Any], **_: Any) -> None:
+        parsed.update(hold)
+
+    def record(request: Any, **_: Any) -> None:
+        if request.method == "PUT":
+            sent.append(request.headers.get(f"x-amz-object-lock-event-hold-duration-{unit.lower()}"))
+
+    handlers = {"after-call.s3.HeadObject": add_hold, "before-send.s3": record}
+    for event, handler in handlers.items():
+        store._client.meta.events.register(event, handler)
+    try:
+        attributes = store.read_attributes("x")
+        with suppress(errors.TieringError):  # moto wants a date with every mode
+            store.put_restored("y", io.BytesIO(b"data"), 4, store.digest("x"), attributes, may_lock=True)
+        assert (set(sent), has_lock(attributes)) == ({b"3"}, True)
+        sent.clear()
+        with suppress(errors.TieringError):
+            store.change_class("x", "STANDARD_IA", store.stat("x").etag)
+        assert set(sent) == {b"3"}
+    finally:
+        for event, handler in handlers.items():
+            store._client.meta.events.unregister(event, handler)
+
+
+def test_the_probe_reads_again_after_a_404(versioned_bucket: S3Objects) -> None:
+    first_keys = iter(["not yet visible"])
+    probe_bucket(versioned_bucket, lambda bucket, key: hash_object(bucket, next(first_keys, key)))

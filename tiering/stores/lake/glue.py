@@ -8,7 +8,13 @@ from __future__ import annotations
 from typing import Any, cast
 
 from pyiceberg.catalog import METADATA_LOCATION, PREVIOUS_METADATA_LOCATION
-from pyiceberg.catalog.glue import GLUE_SKIP_ARCHIVE, GLUE_SKIP_ARCHIVE_DEFAULT, ICEBERG_FIELD_ID, GlueCatalog
+from pyiceberg.catalog.glue import (
+    GLUE_SKIP_ARCHIVE,
+    GLUE_SKIP_ARCHIVE_DEFAULT,
+    ICEBERG_FIELD_CURRENT,
+    ICEBERG_FIELD_ID,
+    GlueCatalog,
+)
 from pyiceberg.utils.properties import property_as_bool
 
 _Table = dict[str, Any]
@@ -49,7 +55,8 @@ class _UpdatingClient:
 
 def _merge_table(old: _Table, new: _Table) -> _Table:
     old_storage = old.get("StorageDescriptor", {})
-    old_columns = {_field_id(column): column for column in old_storage.get("Columns", ())}
+    # A renamed column is also listed under its earlier names, with the same field ID. The current entry must win.
+    old_columns = {_field_id(column): column for column in sorted(old_storage.get("Columns", ()), key=_is_current)}
     columns = []
     for column in new["StorageDescriptor"]["Columns"]:
         old_column = old_columns.get(_field_id(column)) or old_columns.get(column["Name"], {})
@@ -60,6 +67,10 @@ def _merge_table(old: _Table, new: _Table) -> _Table:
         "Parameters": old["Parameters"] | new["Parameters"] | previous,
         "StorageDescriptor": old_storage | new["StorageDescriptor"] | {"Columns": columns},
     }
+
+
+def _is_current(column: _Table) -> bool:
+    return bool(column.get("Parameters", {}).get(ICEBERG_FIELD_CURRENT) != "false")
 
 
 def _field_id(column: _Table) -> str:

@@ -21,7 +21,7 @@ from tiering.errors import AlreadyExists, CommitConflict, ObjectLocked
 from tiering.stores.hints import RETRY_HINT
 from tiering.stores.objects.client import stat_from_head
 from tiering.stores.objects.errors import is_transient, map_errors
-from tiering.stores.objects.versions import VersionedBucket, lock_expiry
+from tiering.stores.objects.versions import VersionedBucket, event_hold_parameters, lock_expiry
 from tiering.stores.ports import ObjectStat, RestoreState, RestoreStatus
 
 WHOLE_COPY_MAX = 5 << 30  # S3's limit for CopyObject
@@ -301,6 +301,8 @@ def _preserved_attributes(head: Any, storage_class: str) -> dict[str, Any]:
             attributes |= {"ChecksumAlgorithm": "SHA256"}  # S3 requires a checksum with a lock
     if head.get("ObjectLockLegalHoldStatus") == "ON":
         attributes["ObjectLockLegalHoldStatus"] = "ON"
+    if event_hold := event_hold_parameters(head):
+        attributes |= event_hold | {"ChecksumAlgorithm": "SHA256"}
     return attributes
 
 

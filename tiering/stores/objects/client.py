@@ -39,7 +39,7 @@ _client_lock = threading.Lock()
 
 def is_aws(endpoint_url: str) -> bool:
     """Return whether an endpoint is Amazon S3, where all accounts share the bucket names and requests are billed."""
-    return (urlsplit(endpoint_url).hostname or "").endswith((".amazonaws.com", ".amazonaws.com.cn"))
+    return (urlsplit(endpoint_url).hostname or "").endswith((".amazonaws.com", ".amazonaws.com.cn", ".amazonaws.eu"))
 
 
 def is_listed(key: str, prefix: str) -> bool:

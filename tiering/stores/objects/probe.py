@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import io
+import re
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -25,6 +27,7 @@ _PREFIX = f"{TEMPORARY}probe-"
 _DATA = b"Tiering tests this bucket. This object may be deleted.\n"
 _ABANDONED_AFTER = timedelta(minutes=30)
 _BYTES_MAX = 1 << 20
+_NOT_FOUND_WAITS = (0.5, 1, 2)
 
 _HINT = f"See {REFERENCE} for the options of the store's URL, and for the stores that work."
 _CREATE_ONLY_HINT = (
@@ -90,12 +93,24 @@ def _probe_object(bucket: Bucket, key: str, data: bytes, engine_read: EngineRead
             raise _missing(bucket, "listings of versions", "a new object's version is not listed")
     if engine_read:
         try:
-            sha256 = engine_read(bucket, key)
+            sha256 = _read_new_object(bucket, key, engine_read)
         except errors.TieringError as exc:
             bucket.stat(key)  # an outage or a missing permission is not DuckDB's fault
             raise _missing(bucket, "reads through DuckDB", exc.cause, exc.hint or _HINT) from exc
         if sha256 != hashlib.sha256(data).hexdigest():
             raise _missing(bucket, "reads through DuckDB", "DuckDB read different bytes than were written")
+
+
+def _read_new_object(bucket: Bucket, key: str, engine_read: EngineRead) -> str:
+    """Read an object that is already listed. Just after versioning is enabled, S3 may answer 404 for a new object."""
+    for seconds in _NOT_FOUND_WAITS:
+        try:
+            return engine_read(bucket, key)
+        except errors.TieringError as exc:
+            if not (isinstance(exc, errors.NotFound) or re.search(r"\b404\b", exc.cause)):
+                raise
+        time.sleep(seconds)
+    return engine_read(bucket, key)
 
 
 def _create(bucket: Bucket, key: str, data: bytes) -> bool:

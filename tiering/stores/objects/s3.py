@@ -37,6 +37,7 @@ from tiering.stores.objects.dialects import content_md5
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.listing import STATS
 from tiering.stores.objects.ranges import READ_AHEAD_BYTES, RangedReader
+from tiering.stores.objects.versions import event_hold_parameters
 from tiering.stores.ports import Bucket, ObjectStat, ObjectStore, RestoreState
 
 WHOLE_BYTES_MAX = 64 << 20
@@ -68,12 +69,13 @@ _Parts = list[dict[str, Any]]
 
 
 def has_lock(attributes: Mapping[str, str] | None) -> bool:
-    """Return whether attributes from `read_attributes` include a legal hold, or a retention that has not ended."""
+    """Return whether attributes from `read_attributes` include a hold, or a retention that has not ended."""
     return bool(_lock_parameters(attributes or {}))
 
 
 def _attributes_from_head(head: Any) -> dict[str, str]:
     values = {name: head[name] for name in (*HEADERS, "StorageClass", *_LOCK_HEADERS) if head.get(name)}
+    values |= {name: str(value) for name, value in event_hold_parameters(head).items()}
     internal_keys = ("sha256", COPIED_FROM, _MIRRORED)
     values |= {_METADATA + name: value for name, value in head["Metadata"].items() if name not in internal_keys}
     return {name: value.isoformat() if isinstance(value, datetime) else value for name, value in values.items()}
@@ -84,7 +86,7 @@ def _lock_parameters(attributes: Mapping[str, str]) -> dict[str, Any]:
     lock: dict[str, Any] = {hold: "ON"} if attributes.get(hold) == "ON" else {}
     if date in attributes and (until := datetime.fromisoformat(attributes[date])) > datetime.now(UTC) + _LOCK_MARGIN:
         lock |= {mode: attributes[mode], date: until}
-    return lock
+    return lock | event_hold_parameters(attributes)
 
 
 @dataclass(frozen=True)

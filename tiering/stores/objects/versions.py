@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -32,6 +32,8 @@ _NO_LOCKS = (
     "501",
     "ObjectLockConfigurationNotFound",
 )
+_EVENT_HOLD_HEADERS = ("ObjectLockEventHold", "ObjectLockEventHoldDurationDays", "ObjectLockEventHoldDurationYears")
+
 _FOREVER = datetime.max.replace(tzinfo=UTC)
 _DENIED = ("AccessDenied", "403")
 
@@ -269,6 +271,15 @@ class VersionedBucket(S3Bucket, ObjectStore):
         return ObjectLocked(
             operation, subject, f"the object is under object lock until {format_time(until)}", hint, until=until
         )
+
+
+def event_hold_parameters(head: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the parameters that give a copy the event hold in a HEAD response, which lasts until it is released."""
+    hold, *durations = _EVENT_HOLD_HEADERS
+    if head.get(hold) != "ON":
+        return {}
+    duration = {name: int(head[name]) for name in durations if head.get(name)}
+    return {"ObjectLockMode": head["ObjectLockMode"], hold: "ON", **duration}
 
 
 def lock_expiry(head: Any) -> datetime | None:
