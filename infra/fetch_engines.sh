@@ -8,6 +8,8 @@ mkdir -p "${1:?usage: fetch_engines.sh DIRECTORY}/lists/partial"
 cd "$1"
 # apt keeps its lists here, and its packages are only extracted: installing one could start a server.
 apt=(-qq -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
+# Otherwise apt asks for the installed version, whose repository may be gone, as with libpq5 on GitHub's runners.
+download=(apt-get "${apt[@]}" -o Dir::State::Status=/dev/null download)
 
 # Usage: from_conda FOLDER PACKAGE...
 from_conda() {
@@ -62,7 +64,7 @@ fi
 
 if [ ! -e promtool ] && ! from_path promtool; then
   apt-get "${apt[@]}" update
-  apt-get "${apt[@]}" download promtool 2>/dev/null || apt-get "${apt[@]}" download prometheus
+  "${download[@]}" promtool 2>/dev/null || "${download[@]}" prometheus
   dpkg --extract prom*.deb debian
   ln -sf debian/usr/bin/promtool .
 fi
@@ -70,7 +72,7 @@ fi
 # PgBouncer, with the libraries that it needs.
 if [ ! -e pgbouncer ] && ! from_path pgbouncer; then
   apt-get "${apt[@]}" update
-  apt-get "${apt[@]}" download pgbouncer $(apt-cache "${apt[@]}" depends pgbouncer | grep -oE 'lib(c-?ares|event)\S*')
+  "${download[@]}" pgbouncer $(apt-cache "${apt[@]}" depends pgbouncer | grep -oE 'lib(c-?ares|event)\S*')
   for package in pgbouncer*.deb lib*.deb; do dpkg --extract "$package" debian; done
   printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$PWD"/debian/usr/{lib/*-linux-gnu,sbin/pgbouncer} >pgbouncer
   chmod +x pgbouncer
@@ -85,7 +87,7 @@ if [ ! -e pgbackrest ]; then
   mkdir -p backrest
   (
     cd backrest
-    apt-get "${apt[@]}" download pgbackrest "$server" "${server/-/-client-}" libpq5 $missing
+    "${download[@]}" pgbackrest "$server" "${server/-/-client-}" libpq5 $missing
     for package in *.deb; do dpkg --extract "$package" .; done
     rm -rf ./*.deb usr/lib/postgresql/*/lib/{bitcode,llvmjit*} usr/share/{doc,locale}
   )
@@ -94,7 +96,7 @@ fi
 
 # The extension pg_repack and its program, for that PostgreSQL.
 if [ ! -e backrest/repack ]; then
-  apt-get "${apt[@]}" download "postgresql-$(ls backrest/usr/lib/postgresql)-repack"
+  "${download[@]}" "postgresql-$(ls backrest/usr/lib/postgresql)-repack"
   dpkg --extract postgresql-*-repack_*.deb backrest
   touch backrest/repack
 fi

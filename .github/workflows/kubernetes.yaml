@@ -12,7 +12,7 @@ permissions:
 
 jobs:
   kind:
-    runs-on: ubuntu-latest # it has Docker, kind, kubectl and helm
+    runs-on: ubuntu-latest # it has Docker, kind, kubectl and helm; the pods need the four CPUs of a public repository
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5

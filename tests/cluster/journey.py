@@ -149,11 +149,15 @@ def prepare_checkout(host: Host, image: str) -> None:
     edit(host, f"{MANIFESTS}/stores/postgres.yaml", "{cpu: 1}", "{cpu: 300m}")
     edit(host, f"{MANIFESTS}/stores/mongo.yaml", "members: 3", "members: 1")
     edit(host, f"{MANIFESTS}/stores/mongo.yaml", "cpu: 500m", "cpu: 100m")
+    if HAS_OPERATORS in os.environ:  # kind's own pods, CloudNativePG and MongoDB's agent request 1,550m more
+        edit(host, f"{MANIFESTS}/base/worker.yaml", "cpu: 300m", "cpu: 50m")
+        edit(host, f"{MANIFESTS}/prefect/server.yaml", "cpu: 500m", "cpu: 50m")
 
 
 def create_secrets_and_stores(host: Host, stores: str) -> None:
     commands = [line for line in CREATE_STORES if HAS_OPERATORS in os.environ or not line.startswith("helm ")]
     script = "\n".join([*CREATE_SECRET, *commands])
+    script = script.replace("helm install ", "helm install --set operator.resources.requests.cpu=50m ")
     host.run(script.replace(f"-k {MANIFESTS}/stores", f"-k {MANIFESTS}/{stores}"))
 
 

@@ -29,7 +29,7 @@ PACKAGES = {
     "cni": "cni-plugins",
     "etcd": "etcd",
 }
-CLOUDNATIVE_PG = "https://github.com/cloudnative-pg/cloudnative-pg/releases/download/v1.27.1/cnpg-1.27.1.yaml"
+CLOUDNATIVE_PG = "https://github.com/cloudnative-pg/cloudnative-pg/releases/download/v1.30.0/cnpg-1.30.0.yaml"
 
 # What the journey needs to know about its cluster.
 HOST_ADDRESS = "TEST_HOST_ADDRESS"

@@ -119,7 +119,11 @@ class Engine:
     def run_in_network(self, *command: str | Path) -> int:
         """Run a program for which 127.0.0.1 has the containers' ports; return its exit code."""
         assert self.process
-        return subprocess.call(["nsenter", f"--target={self.process.pid}", "--net", *command], env=self.environment)
+        # The machine's resolver may be on its own loopback, as on Ubuntu, so the program gets the engine's.
+        script = 'mount --bind "$0" /etc/resolv.conf; exec "$@"'
+        with_resolver = ["unshare", "--mount", "sh", "-ec", script, self.directory / "resolv.conf"]
+        in_network = ["nsenter", f"--target={self.process.pid}", "--net"]
+        return subprocess.call([*in_network, *with_resolver, *command], env=self.environment)
 
     @contextmanager
     def online(self) -> Iterator[None]:
