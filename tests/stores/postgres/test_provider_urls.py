@@ -6,7 +6,9 @@ import socket
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
+import asyncpg
 import psycopg2
 import pytest
 from hypothesis import given
@@ -14,6 +16,7 @@ from hypothesis import strategies as st
 from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
+from tests.support.pg_tables import run as run_sql
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.setups.installation import Installation
 from tests.support.setups.table_dataset import days_ago, open_world
@@ -205,3 +208,35 @@ def test_a_session_pooler_gets_a_proven_logical_backup(pgbouncer, fresh_settings
         site.ok("install")
         [backup] = site.ok("backup", "postgresql", "--json").json["backups"]
     assert (backup["state"], backup["backup_id"].rpartition("-")[2]) == ("PROVEN", "logical")
+
+
+@pytest.mark.slow
+def test_a_password_file_is_read_for_every_new_connection(fresh_settings, tmp_path):
+    """As docs/reference/hosted-databases.md promises for tokens. A token of RDS has a colon."""
+    owner_url = fresh_settings.hot_pg_url.get_secret_value()
+    address = urlsplit(owner_url)
+    role = f"{address.path[1:]}_token"
+    url = SecretStr(f"postgresql://{role}@127.0.0.1:{address.port}{address.path}?passfile={tmp_path}/pgpass")
+    database = Postgres(url, "hot")
+    arguments = connection_arguments(url, "hot") | {"timeout": 60}
+
+    async def read_role():
+        connection = await asyncpg.connect(**arguments)
+        try:
+            return await connection.fetchval("SELECT current_user")
+        finally:
+            await connection.close()
+
+    run_sql(owner_url, f"CREATE ROLE {role} LOGIN")
+    try:
+        for token in ("host:5432/?Signature=1", "host:5432/?Signature=2"):
+            run_sql(owner_url, f"ALTER ROLE {role} PASSWORD '{token}'")
+            with pytest.raises(errors.TieringError):
+                database.connect()
+            write_private(tmp_path / "pgpass", "*:*:*:*:" + token.replace(":", "\\:") + "\n")
+            with closing(database.connect()) as connection:
+                assert fetch_value(connection, "SELECT current_user") == role
+            write_private(tmp_path / "pgpass", f"*:*:*:*:{token}\n")  # asyncpg would keep the backslash
+            assert asyncio.run(read_role()) == role
+    finally:
+        run_sql(owner_url, f"DROP ROLE {role}")
