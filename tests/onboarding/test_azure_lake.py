@@ -60,9 +60,10 @@ def read_blobs(azurite, container, column):
 def add_random_orders(site, month, count):
     """Add orders of 32 KB each, which do not compress."""
     site.sql(
-        """INSERT INTO orders
-           SELECT %(first)s + n, 'bulk', (SELECT string_agg(encode(sha512(concat(%(first)s + n, '/', part)::bytea),
-                                                                   'base64'), '') FROM generate_series(1, 368) part),
+        """CREATE EXTENSION IF NOT EXISTS pgcrypto;
+           INSERT INTO orders
+           SELECT %(first)s + n, 'bulk',
+                  (SELECT string_agg(encode(gen_random_bytes(1008), 'base64'), '') FROM generate_series(n, n + 23)),
                   timestamptz '2020-01-02Z' + %(month)s * interval '1 month'
            FROM generate_series(1, %(count)s) n""",
         {"first": (month + 1) * 1_000_000, "month": month, "count": count},
@@ -174,10 +175,10 @@ def test_kills_during_uploads_lose_nothing(site, azurite, container):
 
 def test_a_large_time_range_moves_in_bounded_memory(site, azurite, container):
     """`GB=2` is the full size."""
-    count = int((GIGABYTES or 0.05) * 1e9 / 32_700) + 1
+    count = int((GIGABYTES or 0.05) * 1e9 / 32_600) + 1
     add_random_orders(site, 0, count)
     [(size,)] = site.sql("SELECT sum(length(note)) FROM orders")
-    run_in_bounded_memory(site, "run", "to-cold", "--at", NOW.isoformat())
+    run_in_bounded_memory(site, "run", "to-cold", "--at", NOW.isoformat(), timeout=None if GIGABYTES else 600)
     assert (site.count_hot(), site.count("orders")) == (1, count + 301)
     largest = max(blob.size for blob in azurite.container(container).list_blobs())
     print(f"{size / 1e6:.0f} MB of text in one month; the largest blob has {largest / 1e6:.0f} MB")
