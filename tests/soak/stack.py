@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
+from deployments.runs import WORKER_LABEL
 from deployments.runtime import bringup
 from tests.faults.power_cuts import CrashableInstallation
 from tests.soak.scenario import FaultKind, Scenario
@@ -78,7 +79,8 @@ class SupervisedInstallation(CrashableInstallation):
             due_at = datetime.fromisoformat(entry["expected_start_time"]).timestamp()
             changed_at = datetime.fromisoformat(state["timestamp"]).timestamp()
             deployment = self._deployments[entry["deployment_id"]]
-            runs.append(Run(deployment, state["type"], due_at, changed_at, state["message"] or ""))
+            worker = entry["labels"].get(WORKER_LABEL, "")
+            runs.append(Run(deployment, state["type"], due_at, changed_at, state["message"] or "", worker))
         return sorted(runs, key=lambda run: run.changed_at)
 
     def read_tiers(self) -> dict[tuple[str, int], str]:

@@ -72,6 +72,9 @@ def test_a_run_may_end_badly_only_by_a_fault_that_reaches_it():
     assert not any(verdicts.check_runs([*GOOD_RUNS, Run(EXPIRE, "CRASHED", 90, 300)], faults))
     assert any(verdicts.check_runs([*GOOD_RUNS, Run(EXPIRE, "FAILED", 201, 300)], faults))
     assert any(verdicts.check_runs([*GOOD_RUNS, Run(BACKUPS[0], "CRASHED", 90, 300)], faults))
+    for worker, is_spared in (("tiering-host-1-backups", True), ("tiering-host-1", False)):
+        crashed = Run(BACKUPS[0], "CRASHED", 90, 300, worker=worker)
+        assert any(verdicts.check_runs([*GOOD_RUNS, crashed], faults)) == is_spared
     assert any(verdicts.check_runs(GOOD_RUNS[:-1], faults))
 
 

@@ -81,6 +81,7 @@ class Run:
     due_at: float
     changed_at: float
     message: str = ""
+    worker: str = ""
 
 
 @dataclass(frozen=True)
@@ -198,7 +199,8 @@ def _read_alerts(notification: Notification) -> Iterator[tuple[str, bool]]:
 
 def is_interrupted(run: Run, faults: Sequence[Fault]) -> bool:
     kinds = set(FaultKind)
-    if run.deployment in BACKUPS:  # they have a worker of their own
+    # Backups have a worker of their own, but the main worker takes them too.
+    if run.deployment in BACKUPS and (not run.worker or run.worker.endswith("-backups")):
         kinds -= {FaultKind.KILL_WORKER, FaultKind.FREEZE_WORKER}
     return run.state in BAD_STATES and meets_fault(faults, kinds, run.due_at, run.changed_at)
 
