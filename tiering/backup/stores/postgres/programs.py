@@ -46,9 +46,11 @@ def find_programs(major: int, first: Path | None = None, extensions: Collection[
 
     If there are several installations, the first of those that lack the fewest `extensions` is chosen.
     """
-    places = (first, None, *(Path(place.format(major)) for place in PACKAGES))
+    places = [first, None, *(Path(place.format(major)) for place in PACKAGES)]
+    if extensions:  # the first PostgreSQL on PATH may be another one
+        places += [Path(folder, "postgres").resolve().parent for folder in os.get_exec_path()]
     directories = (
-        directory or Path(str(shutil.which("postgres") or shutil.which("pg_waldump"))).resolve().parent
+        directory or Path(str(shutil.which("pg_waldump"))).resolve().parent
         for directory in places
         if major_version(directory) == major
     )
