@@ -87,11 +87,16 @@ def load_dump(fresh_settings):
     original = psycopg2.extensions.parse_dsn(url)["dbname"]
     names = []
 
-    def load(arguments):
+    def load(arguments, is_filtered=False):
         names.append(f"{original}_copy_{len(names)}")
         run_sql(url, f"CREATE DATABASE {names[-1]} TEMPLATE template0")
         copy_url = url.replace(f"/{original}", f"/{names[-1]}")
         script = subprocess.check_output([find_postgres_bin() / "pg_dump", *arguments, url])
+        if is_filtered:
+            [password] = re.findall(b"password '(.*)'", script)
+            [page_filter] = set(re.findall(r"\| (sed .*) > structure", PAGE.read_text()))
+            script = subprocess.check_output(shlex.split(page_filter), input=script)
+            assert password not in script
         psql = [find_postgres_bin() / "psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", copy_url]
         loaded = subprocess.run(psql, input=script, capture_output=True, check=False)
         assert loaded.returncode == 0, loaded.stderr
@@ -139,7 +144,7 @@ def test_a_whole_dump_and_the_documented_one_take_rows_of_any_date(fresh_setting
 
     assert_like_plain_tables(load_dump(["--schema-only"]), *TABLES)
 
-    url = load_dump(documented_arguments(1))
+    url = load_dump(documented_arguments(1), is_filtered=True)
     assert_like_plain_tables(url, *TABLES)
     beside_ledger = [name for name in list_own_tables(url) if not re.match(r"tiering\.(?!marker)", name)]
     assert beside_ledger == ["hot.lines_late", "hot.ticks_late"]
@@ -147,7 +152,7 @@ def test_a_whole_dump_and_the_documented_one_take_rows_of_any_date(fresh_setting
 
 def test_the_documented_dump_of_ordinary_tables_has_none_of_our_tables(fresh_settings, tmp_path, load_dump):
     tier(create_shop(fresh_settings, tmp_path, "sales"), "sales")
-    url = load_dump(documented_arguments(0))
+    url = load_dump(documented_arguments(0), is_filtered=True)
     assert_like_plain_tables(url, "sales")
     assert list_own_tables(url) == []
 
