@@ -7,6 +7,7 @@ import json
 import pytest
 
 from flows.gateway import trim
+from tests.support.servers.receivers import http_receiver
 from tests.support.setups.flow_runs import environment
 from tests.support.setups.gateway import APP, BARS, NOW, GatewayWithTwin
 from tests.support.setups.installation import Installation
@@ -55,6 +56,10 @@ def test_the_flow_trims_from_the_first_trim_until_untier(prefect, fresh_settings
         assert (metric("gateway_trimmed_documents", NAME), metric("gateway_unreachable_documents")) == (13, 0)
         world.stop()
         wait_until(lambda: metric("gateway_unreachable_documents") == 13)
+        with http_receiver() as (port, posts), monkeypatch.context() as patch:
+            patch.setenv("TIERING_NOTIFY_URLS", f"json://127.0.0.1:{port}/hook")
+            command("health", "--notify", code=3)
+        assert "GatewayDown" in json.dumps(posts)
         command("gateway", "status", code=3)
         assert command("untier", NAME)["collections"] == [{"collection": NAME, "recalled": 13, "given_up": 0}]
         assert "has not been run" in trim(NOW, return_state=True).message

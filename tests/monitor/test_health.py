@@ -4,11 +4,12 @@ import json
 import re
 import socket
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 
 import psycopg2
 import pytest
 
-from tests.monitor.watched import UNRELATED, poll_for_hours, watched_project
+from tests.monitor.watched import UNRELATED, age_policy, poll_for_hours, watched_project
 from tests.support.setups.installation import SHIPPED, Installation
 from tiering.context import load_policies, open_current_stores
 from tiering.model.watched import Sample
@@ -81,6 +82,21 @@ def test_commands_keep_their_jobs_from_being_overdue(project):
     project.write_policy(more="schedules: {compact/all: off}\n")
     project.age_job_records()
     assert ("JobOverdue", "compact/all") not in project.alerts(), "as the remedy says"
+
+
+def test_the_jobs_of_an_upgraded_installation_are_not_overdue_at_once(project):
+    project.install(more='schedules: {compact/all: "0 8 1 * *"}\n')
+    project.sql("DROP TABLE IF EXISTS tiering.note")  # earlier releases recorded no jobs
+    age_policy(project.policy)
+    assert "JobOverdue" not in doctor(project)
+    assert project.alerts() == set()
+    project.age_job_records()
+    assert project.alerts() == {("JobOverdue", job) for job in JOBS}, "but they are if nothing ever runs"
+
+    project.tiering("compact")
+    last_run = (datetime.now(UTC) - timedelta(days=27)).isoformat()
+    project.sql(f"""UPDATE tiering.note SET content = '{{"succeeded_at": "{last_run}"}}' WHERE name ^@ 'job '""")
+    assert ("JobOverdue", "compact/all") not in project.alerts(), "a monthly job"
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -14,6 +14,7 @@ UNRELATED = ("StorageFills", "ReplicationLags")
 """Alerts about this machine's disk, and about the slots that other tests leave."""
 
 LONG_AGO_DAYS = 100
+AGE_NOTES = r"UPDATE tiering.note SET content = regexp_replace(content, '\d{4}(-..-..T)', '2020\1', 'g')"
 
 
 def list_alerts(document):
@@ -74,7 +75,7 @@ class WatchedProject(Project):
         return lines
 
     def age_job_records(self):
-        self.sql(r"UPDATE tiering.note SET content = regexp_replace(content, '\d{4}(-..-..T)', '2020\1', 'g')")
+        self.sql(AGE_NOTES)
         age_policy(self.policy)
 
 

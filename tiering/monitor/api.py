@@ -137,7 +137,7 @@ def open_targets(settings: Settings, every_seconds: float, *, records: bool = Tr
 
 
 @contextmanager
-def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
+def open_job_targets(settings: Settings, every_seconds: float, *, records: bool = True) -> Iterator[list[PolledStore]]:
     """Yield the polling targets that monitor the policy, its jobs and services, and Prefect if it is configured."""
     checks: list[Check] = [("the policy", partial(_collect_policy, settings), 1)]
     if backed_up_stores(settings) and settings.backup_key:
@@ -154,7 +154,7 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
         if server := load_prefect_server():
             stack.callback(server.close)
             targets.append(PolledStore("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
-        checks.append(("the jobs", JobCollector(settings, stores, server), DATA_POLLS))
+        checks.append(("the jobs", JobCollector(settings, stores, server, records=records), DATA_POLLS))
         checks.append(("the services", partial(collect_stopped_services, settings, stores), DATA_POLLS))
         yield [*_targets_of(checks, every_seconds), *targets]
 
@@ -166,7 +166,7 @@ def open_all_targets(
     """Yield everything that the monitor, `tiering health` and `tiering doctor` evaluate their alerts on."""
     with (
         open_targets(settings, every_seconds, records=records) as stores,
-        open_job_targets(settings, every_seconds) as jobs,
+        open_job_targets(settings, every_seconds, records=records) as jobs,
     ):
         yield [*stores, *jobs, *_targets_of(list(extra_checks), every_seconds)]
 

@@ -16,7 +16,7 @@ from tiering.monitor.plan.jobs import find_deadline, find_deployed_deadline
 from tiering.monitor.runs import PAGE_RUNS
 from tiering.policy.deployments import Deployment
 from tiering.settings import Settings
-from tiering.stores.ledger.jobs import read_job_records, read_start_of_records
+from tiering.stores.ledger.jobs import read_job_records, read_start_of_records, start_records
 from tiering.stores.opening import Stores
 from tiering.stores.servers.heartbeat import PostgresBeats
 
@@ -24,6 +24,8 @@ CHECKED_BY_HEALTH = "log-gaps/all"
 """The job that is not needed without Prefect, because `tiering health` makes the same check."""
 
 HEARTBEAT_AGE_MAX = timedelta(minutes=2)
+RUNS_KEPT_MIN = timedelta(days=7)
+"""How long every Prefect server is assumed to keep its finished runs."""
 
 
 class JobCollector:
@@ -32,7 +34,8 @@ class JobCollector:
     Only such jobs get a series, because a policy may have dozens.
     """
 
-    def __init__(self, settings: Settings, stores: Stores, server: PrefectServer | None) -> None:
+    def __init__(self, settings: Settings, stores: Stores, server: PrefectServer | None, *, records: bool) -> None:
+        self._may_record = records
         self._settings = settings
         self._stores = stores
         self._server = server
@@ -45,8 +48,11 @@ class JobCollector:
         jobs = list_jobs(self._settings)
         with self._stores.warm.transaction("inspect", "the jobs", read_only=True) as connection:
             records = read_job_records(connection)
-            waiting_since = find_start_of_jobs(self._settings, read_start_of_records(connection))
+            recorded_since = read_start_of_records(connection)
+        # Nothing is known of the time before the records, in which an earlier release may have run every job.
+        waiting_since = find_start_of_jobs(self._settings, recorded_since or self._start_records(now))
         deployments = self._server.own_deployments_by_name() if self._server else {}
+        known_since = self._find_start_of_runs(now) if deployments else now
         details = {}
         notified = set()
         for job in jobs:
@@ -58,7 +64,7 @@ class JobCollector:
                 if record.notified_at:
                     notified.add(Series("job_failed", name))
             if deployment:
-                detail = self._describe_deployed(job, deployment, record, now)
+                detail = self._describe_deployed(job, deployment, record, known_since, now)
             elif deployments or name == CHECKED_BY_HEALTH:
                 continue  # DeploymentsOutdated reports a missing deployment, unless prefect.yaml removes it
             else:
@@ -67,15 +73,35 @@ class JobCollector:
                 details[Series("job_overdue", name)] = detail
         return Sample(dict.fromkeys(details, 1.0), details=details, notified=frozenset(notified))
 
-    def _describe_deployed(self, job: Deployment, deployment: Entry, record: JobRecord, now: datetime) -> str:
+    def _start_records(self, now: datetime) -> datetime:
+        if self._may_record:
+            # A role that may only read leaves this to the first job.
+            with suppress(errors.TieringError), self._stores.warm.transaction("record", "the jobs") as connection:
+                start_records(connection)
+        return now
+
+    def _find_start_of_runs(self, now: datetime) -> datetime:
+        """Return since when Prefect still has its finished runs, which it deletes after a time of its own."""
+        assert self._server is not None
+        body = {"flow_runs": {"state": {"type": {"any_": ["COMPLETED"]}}}, "sort": "START_TIME_ASC", "limit": 1}
+        for run in self._server.request("POST", "/flow_runs/filter", body):
+            return min(datetime.fromisoformat(run["end_time"] or run["created"]), now - RUNS_KEPT_MIN)
+        return datetime.min.replace(tzinfo=UTC)  # no job at all has succeeded
+
+    def _describe_deployed(
+        self, job: Deployment, deployment: Entry, record: JobRecord, known_since: datetime, now: datetime
+    ) -> str:
         if deployment["schedules"]:
-            deadline = find_deployed_deadline(deployment["schedules"], now)
+            deadline = find_deployed_deadline(deployment["schedules"], now, known_since)
         elif (read_mark(deployment) or {}).get("schedules"):  # somebody has deleted them in Prefect
-            deadline = find_deadline(job.schedules, now)
+            deadline = find_deadline(job.schedules, now, known_since)
         else:
             return ""
-        created_at = datetime.fromisoformat(deployment["created"])
-        if max(created_at, record.succeeded_at or created_at) >= deadline or self._has_run_since(deployment, deadline):
+        # A deployment may have existed for months before it got this schedule.
+        created_at = max(datetime.fromisoformat(entry["created"]) for entry in [deployment, *deployment["schedules"]])
+        if deadline < known_since or max(created_at, record.succeeded_at or created_at) >= deadline:
+            return ""
+        if self._has_run_since(deployment, deadline):
             return ""
         is_on = not deployment["paused"] and any(schedule["active"] for schedule in deployment["schedules"])
         advice = "Check its runs in Prefect" if is_on else "Its schedule is off in Prefect"

@@ -18,13 +18,19 @@ UNREAD_INTERVAL = timedelta(days=31)
 """The interval that is assumed for a schedule in Prefect that the policy file could not express, such as an RRule."""
 
 
-def find_deadline(schedules: Sequence[Schedule], now: datetime) -> datetime:
-    """Return the time since which a job with these schedules must have succeeded."""
+def find_deadline(schedules: Sequence[Schedule], now: datetime, known_since: datetime | None = None) -> datetime:
+    """Return the time since which a job with these schedules must have succeeded.
+
+    If the runs are known only since a later time, as for a quarterly job, one missed time has to be enough.
+    """
     last_start = find_previous_start(schedules, now - GRACE)
-    return find_previous_start(schedules, last_start - timedelta(seconds=1))
+    deadline = find_previous_start(schedules, last_start - timedelta(seconds=1))
+    return last_start if known_since and deadline < known_since else deadline
 
 
-def find_deployed_deadline(entries: Sequence[Mapping[str, Any]], now: datetime) -> datetime:
+def find_deployed_deadline(
+    entries: Sequence[Mapping[str, Any]], now: datetime, known_since: datetime | None = None
+) -> datetime:
     """Return the same for the schedules of a Prefect deployment, which a person may have edited."""
     schedules = []
     deadlines = []
@@ -36,4 +42,4 @@ def find_deployed_deadline(entries: Sequence[Mapping[str, Any]], now: datetime) 
         except errors.PolicyError:
             interval = timedelta(seconds=spec["interval"]) if "interval" in spec else UNREAD_INTERVAL
             deadlines.append(now - GRACE - 2 * interval)
-    return max([*deadlines, find_deadline(schedules, now)] if schedules else deadlines)
+    return max([*deadlines, find_deadline(schedules, now, known_since)] if schedules else deadlines)

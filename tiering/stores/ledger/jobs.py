@@ -31,11 +31,16 @@ def put_job_record(connection: Connection, job: str, record: JobRecord) -> None:
     """Replace the record of a job. Do nothing if Tiering is not installed."""
     if is_ledger_installed(connection):
         put_note(connection, _PREFIX + job, json.dumps(asdict(record), default=datetime.isoformat))
-        if not read_note(connection, _SINCE):
-            put_note(connection, _SINCE, datetime.now(UTC).isoformat())
+        start_records(connection)
+
+
+def start_records(connection: Connection) -> None:
+    """Note that jobs are recorded from now on, unless they already are, or Tiering is not installed."""
+    if is_ledger_installed(connection) and not read_note(connection, _SINCE):
+        put_note(connection, _SINCE, datetime.now(UTC).isoformat())
 
 
 def read_start_of_records(connection: Connection) -> datetime | None:
-    """Return when the first job was recorded. Releases before 0.9 recorded none."""
+    """Return since when jobs have been recorded. Releases before 0.9 recorded none."""
     text = read_note(connection, _SINCE)
     return datetime.fromisoformat(text) if text else None
