@@ -172,9 +172,9 @@ def retention(
     from tiering.backup import api
 
     now = datetime.now(UTC)
-    settings, catalogue = api.open_configured_catalogue()
     job = run_as_job("tiering backups retention", "backup-retention", is_whole=apply and not store)
     with job, output.progress("retention") as advance:
+        settings, catalogue = api.open_configured_catalogue()
         outcomes = api.apply_retention(
             settings, catalogue, now, actor(), apply=apply, store=store, progress=advance,
             expire_unreadable=expire_unreadable,
@@ -370,11 +370,11 @@ def verify(
     """
     from tiering.backup import BackupSteps, api
 
-    settings, catalogue = api.open_configured_catalogue()
-    steps = BackupSteps(settings, catalogue, reads_all=True)
-    entries = steps.choose_backups(store, backup_id)
     problems = []
     with open_job_log("tiering backups verify") as log:
+        settings, catalogue = api.open_configured_catalogue()
+        steps = BackupSteps(settings, catalogue, reads_all=True)
+        entries = steps.choose_backups(store, backup_id)
         for store_name in dict.fromkeys(entry.backup.store for entry in entries):
             with log.attempt(log.select("test-restore", store=store_name) if proof else []) as store_problems:
                 of_store = [entry for entry in entries if entry.backup.store is store_name]
