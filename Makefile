@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines client installed compose image kubernetes clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines arm64 client installed compose image kubernetes clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -222,6 +222,19 @@ engines: $(TEST_STAMP) ## run the tests that need PostgreSQL 14 to 17, PostGIS, 
 	  tests/lifecycle/rows/test_space.py::test_pg_repack_{is_used_where_installed_and_is_no_migration,outlasts_the_owners_timeouts_but_not_an_endless_transaction} \
 	  tests/{stores/objects/test_azure,onboarding/test_azure_lake,recovery/test_azure}.py 'tests/twin/test_histories.py::test_a_short_random_history[azure]' \
 	  tests/monitor/test_restore_obstacles.py tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
+
+KERNEL_TESTS := tests/test_kernels.py tests/upgrade/test_fingerprints.py tests/stores/test_parquet.py tests/stores/bson \
+  tests/stores/postgres/test_copy.py tests/stores/postgres/test_hash.py
+IS_ARM64 := $(filter aarch64 arm64,$(shell uname -m))
+ARM64_PYTHON := $(CURDIR)/$(if $(IS_ARM64),$(PY),build/arm64/bin/python)
+# The servers are this machine's own. An emulated Python finds them on PATH.
+arm64: $(TEST_STAMP) ## run the kernels' tests and the README's trial on arm64; another CPU emulates it, which needs Debian
+	@$(if $(IS_ARM64),:,bash infra/fetch_arm64.sh build/arm64 $(PY))
+	export TMPDIR="$${TMPDIR:-$(MEMORY)}" ARM64_PYTHON="$(ARM64_PYTHON)"
+	servers=$$($(VENV)/bin/tiering servers install | tail -n 1)
+	"$$ARM64_PYTHON" -m tiering.kernels
+	$(PY) -m tests.support.reaper $(PY) -m pytest -q tests/arm64/trial.py
+	PATH="$$servers:$$PATH" TIERING_SERVERS_PREFER_PATH=true $(PY) -m tests.support.reaper "$$ARM64_PYTHON" -m pytest -q -m 'not slow' $(KERNEL_TESTS)
 
 client: $(STAMP) ## build the wheel of tiering-client in build/
 	@$(PY) -m pip wheel --quiet --no-deps --wheel-dir build ./infra/client

@@ -15,7 +15,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04-arm, macos-15]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
@@ -26,3 +26,7 @@ jobs:
           python-version: "3.12"
       - run: make demo PYTHON=python3.12
       - run: make test
+      - if: ${{ !cancelled() && runner.os == 'Linux' }}
+        run: make arm64
+      - if: ${{ !cancelled() && runner.os == 'macOS' }} # its own make is too old for this target
+        run: brew install make && gmake arm64
