@@ -14,7 +14,7 @@ from tiering.context import reuse_stores
 from tiering.corrections import api
 from tiering.corrections.condition import build_condition
 from tiering.model import State, Transition
-from tiering.stores.ledger.takeover import cancel_move
+from tiering.stores.ledger.takeover import forget_open_move
 
 slow = pytest.mark.slow
 both = pytest.mark.parametrize("dataset", DATASETS)
@@ -135,5 +135,5 @@ def test_undo_still_lists_after_a_reconciliation_has_forgotten_the_move_of_a_kil
     site.sql("UPDATE tiering.move SET state = 'VERIFIED' WHERE transition = 'delete'")
     with stores_of(site, TABLE) as (stores, _), stores.warm.transaction("cancel", TABLE) as connection:
         [move] = stores.ledger.moves(TABLE, [State.VERIFIED])
-        cancel_move(connection, move.unit)
+        forget_open_move(connection, move.unit)
     assert site.ok("undo", "--json").json["units"] == []

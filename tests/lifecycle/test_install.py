@@ -21,7 +21,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import validation_results
-from tiering.lifecycle.runs.in_place import prepare_dataset
+from tiering.lifecycle.runs.direct_steps import prepare_dataset
 from tiering.model import Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings

@@ -368,12 +368,12 @@ def _move_children(
 
     A saved plan cannot list these moves, because the child rows had not been taken out yet when it was made.
     """
-    from tiering.lifecycle.runs.in_place import InPlaceSteps  # a slow import, which making a plan must not pay for
+    from tiering.lifecycle.runs.direct_steps import DirectSteps  # a slow import, which making a plan must not pay for
 
     rounds: list[tuple[Transition, ...]] = [LEAVING_HOT]
     if root.policy.skips_warm:
         rounds.append((Transition.WARM_TO_COLD,))
-    run = MoveRun(InPlaceSteps(stores, now, owner), includes=lambda unit: unit.begin in begins)
+    run = MoveRun(DirectSteps(stores, now, owner), includes=lambda unit: unit.begin in begins)
     run.run_family(root.family[1:], rounds)
     return run.report.to_result()
 

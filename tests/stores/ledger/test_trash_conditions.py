@@ -101,7 +101,7 @@ def test_a_copy_is_identified_by_store_and_location(ledger, database, change, op
 def test_the_trash_of_a_cancelled_move_does_not_count_as_superseded(ledger, database):
     ledger.add_trash(ledger.add_move("SEALED", "delete"), "cancelled")
     ledger.add_trash(ledger.add_move(), "committed")
-    database.call(takeover.cancel_move, UNIT)
+    database.call(takeover.forget_open_move, UNIT)
     assert len(ledger.trash()) == 2
     assert not database.call(trash.is_in_trash, "lake", "cancelled")
     assert database.call(trash.is_in_trash, "lake", "committed")

@@ -32,7 +32,7 @@ from tiering.stores.ledger.units import append_audit
 
 CHANGES = {
     "forget": lambda connection, move: takeover.forget_unit(connection, UNIT, ERASURE),
-    "cancel": lambda connection, move: takeover.cancel_move(connection, UNIT),
+    "cancel": lambda connection, move: takeover.forget_open_move(connection, UNIT),
     "recount": lambda connection, move: takeover.recount_unit(connection, UNIT, 1, ERASURE),
     "untier": lambda connection, move: takeover.mark_moves_undone(connection, UNIT),
     "erasure": lambda connection, move: takeover.reset_for_erasure(connection, "events", UNIT.begin),

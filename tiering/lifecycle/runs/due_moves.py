@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.run_report import RunReport, is_finished
 from tiering.lifecycle.planning.survey import plan_dataset
-from tiering.lifecycle.runs.in_place import InPlaceSteps, Reconcile
+from tiering.lifecycle.runs.direct_steps import DirectSteps, Reconcile
 from tiering.lifecycle.runs.run import MoveRun
 from tiering.lifecycle.space.reclaim import read_usage
 from tiering.model import Dataset, Receipt, Transition
@@ -66,7 +66,7 @@ def run_due_moves(
     A run of merges alone also does the expensive searches for new rows and conflicts that scheduled runs usually skip.
     """
     is_merge = list(transitions) == [Transition.MERGE]
-    steps = InPlaceSteps(
+    steps = DirectSteps(
         stores,
         now,
         owner,
@@ -94,7 +94,7 @@ def preview_due_moves(
     """List the due moves of one kind without running them. `datasets` must include all their parent and child
     datasets.
     """
-    run = MoveRun(InPlaceSteps(stores, now, owner=""), dry_run=True, expire_tenants=preview_tenants)
+    run = MoveRun(DirectSteps(stores, now, owner=""), dry_run=True, expire_tenants=preview_tenants)
     return run.run(datasets, [transition])
 
 

@@ -378,7 +378,7 @@ class _UnitRepair:
         if count:
             self.in_warm += count
             # The unit's open move was planned without these documents.
-            self.run.cancel_move(self.unit)
+            self.run.forget_open_move(self.unit)
             self.run.report_repair(
                 self.unit, f"took {plural(count, 'document')} back from old copies and unrecorded S3 files"
             )

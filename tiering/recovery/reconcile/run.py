@@ -26,7 +26,7 @@ from tiering.recovery.plan.reconcile import LakeObject, is_past_retention
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.reconciliation import ever_trashed, first_sources, unreported_audit_rows
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, TrashStore, UnitRecord
-from tiering.stores.ledger.takeover import cancel_move, forget_unit, new_move_id
+from tiering.stores.ledger.takeover import forget_open_move, forget_unit, new_move_id
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.inventory import object_exists
 from tiering.stores.opening import Stores
@@ -212,7 +212,7 @@ class ReconcileRun(ABC):
             return
 
         with self.transaction() as connection:
-            cancel_move(connection, unit)
+            forget_open_move(connection, unit)
             kind_of(self.dataset).read_copies.forget(self.stores, connection, self.dataset, unit.begin)
             if old and old.tier is Tier.WARM:
                 self.set_aside_warm(connection, unit, old)
@@ -235,11 +235,11 @@ class ReconcileRun(ABC):
         if record := self.stores.ledger.unit(unit.dataset, unit.begin):
             self.units[unit.begin] = record
 
-    def cancel_move(self, unit: Unit) -> None:
+    def forget_open_move(self, unit: Unit) -> None:
         """Cancel a time range's unfinished move, because that move had already finished before the restore."""
         if self.moving.pop(unit.begin, None) is not None and not self.dry_run:
             with self.transaction() as connection:
-                cancel_move(connection, unit)
+                forget_open_move(connection, unit)
 
     def expire_unit(self, record: UnitRecord) -> None:
         """Record a time range as expired, because its retention period is over and its data is already gone."""

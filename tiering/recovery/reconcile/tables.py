@@ -40,7 +40,7 @@ from tiering.recovery.stores.postgres import count_rows, trash_tables
 from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import column_history, known_columns, put_columns
 from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord
-from tiering.stores.ledger.takeover import cancel_move
+from tiering.stores.ledger.takeover import forget_open_move
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -185,7 +185,7 @@ class TableReconcileRun(ReconcileRun):
         table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == untier.move_id), None)
         if table and self.report_repair(unit, "is warm again, as it was before it was untiered"):
             with self.transaction() as connection:
-                cancel_move(connection, unit)
+                forget_open_move(connection, unit)
                 context = MoveContext(stores, self.dataset, untier, self.now, self.actor)
                 plan = UndoPlan(
                     UnitRecord(unit, Tier.HOT, "", is_compressed=False, row_count=0, size_bytes=0), copy=table
@@ -212,7 +212,7 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
     units = {(record.unit.begin, record.unit.end): record for record in run.units.values()}
     strays = {bounds for pair in find_overlaps([*parts, *units]) for bounds in pair} - units.keys()
     for bounds in strays:
-        run.cancel_move(Unit(name, *bounds))
+        run.forget_open_move(Unit(name, *bounds))
     _convert_to_late_rows(run, {begin for begin, _ in strays})
 
     for bounds in sorted({bounds for pair in find_overlaps(units) for bounds in pair}):
@@ -331,7 +331,7 @@ def _return_retired_rows(
     needed_ids = _returned_move_ids(plans.values())
     for _, unit, _ in retired:
         # The open move would retire its rows under a name that the abandoned history has already used.
-        run.cancel_move(unit)
+        run.forget_open_move(unit)
     if not run.dry_run:
         # Repeated for the units that were just taken back, and for those whose retired rows are about to return.
         returning_begins = {unit.begin for move_id, unit, _ in retired if move_id in needed_ids}

@@ -257,7 +257,7 @@ def mark_rows_skipped(connection: Connection, move: MoveRecord, skipped_count: i
     execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.correction.number))
 
 
-def cancel_move(connection: Connection, unit: Unit) -> None:
+def forget_open_move(connection: Connection, unit: Unit) -> None:
     """Delete the record of a time range's unfinished move, because the move's plan is out of date.
 
     An unfinished delete may already have saved rows for undo. Those are unlinked from the move, and the cleanup job
@@ -278,7 +278,7 @@ def forget_unit(connection: Connection, unit: Unit, change: Change) -> None:
 
 def delete_unit(connection: Connection, unit: Unit, change: Change) -> None:
     """Delete the record of an empty time range, together with any unfinished move of it, which could never finish."""
-    cancel_move(connection, unit)
+    forget_open_move(connection, unit)
     forget_unit(connection, unit, change)
 
 

@@ -106,7 +106,7 @@ def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
 
 
 @dataclass
-class InPlaceSteps:
+class DirectSteps:
     """Carries out the steps of a run in this process, without Prefect. Any error but a TieringError stops the run.
 
     Attributes:
