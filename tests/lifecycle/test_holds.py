@@ -145,3 +145,31 @@ def test_the_mirror_and_backup_retention_delete_no_record(site):
         assert contents(site, west.bucket, "goes") == []
         assert len(contents(site, west.bucket, "compliance/")) == 1
         assert len(contents(site, site.setting("backup_bucket"), "compliance/")) == 1
+
+
+@pytest.mark.parametrize("first_lifted", ["case 1", "case 2"])
+def test_holds_with_the_same_start_are_lifted_separately_even_across_a_restore(site, first_lifted):
+    site.set_policy(("\ndatasets:\n", "\nseparate_holds: true\ndatasets:\n"))
+    ends = {"case 1": "2024-03-01", "case 2": "2024-02-01"}
+    for case in (*ends, "case 2"):
+        site.ok("hold", "place", "market_bars", "--from", "2024-01-01", "--to", ends[case], "--reason", case)
+
+    def held():
+        holds = site.ok("hold", "list", "--json").json["holds"]
+        return [(sorted(hold["reason"].split("; ")), hold["end"][:10]) for hold in holds]
+
+    lift = ("hold", "lift", "market_bars/2024-01-01", "--reason", "closed")
+    for selection in ((), ("--case", "case 3")):
+        ran = site.tiering(*lift, *selection)
+        assert (ran.code != 0, "--case 'case 1' or --case 'case 2'" in ran.err) == (True, True), ran.err
+    assert held() == [(["case 1", "case 2"], "2024-03-01")]
+
+    site.ok(*lift, "--case", first_lifted)
+    del ends[first_lifted]
+    assert held() == [([*ends], *ends.values())]
+    with undone.in_postgres(site):
+        site.ok("hold", "place", "market_bars/2024-01-01", "--reason", "case 4")
+    site.ok(*lift, "--case", "case 4")
+    assert held() == [([*ends], *ends.values())]
+    site.ok(*lift)
+    assert held() == []

@@ -26,7 +26,8 @@ def parse(head="", shop=(), orders=(), **others):
 def test_the_defaults_of_0_9_select_calendar_ages(value):
     policies = parse(f"defaults: {value}")
     assert policies.defaults.age_from is AgeFrom.CALENDAR
-    assert policies == parse("age_from: calendar\nquery_engine: auto\nstrict_exit_codes: true\nautomatic_setup: true")
+    switches = ("strict_exit_codes", "automatic_setup", "separate_holds", "strict_inputs")
+    assert policies == parse("age_from: calendar\nquery_engine: auto\n" + "".join(f"{s}: true\n" for s in switches))
     assert policies.version != parse().version
 
 
@@ -93,3 +94,11 @@ def test_a_dataset_that_cannot_use_the_move_when_of_its_class_must_say_so():
         parse(shop={"move_when": CLOSED}, events=EVENTS)
     for way_out in ({"move_when": True}, {"state": "declared"}):
         assert parse(shop={"move_when": CLOSED}, events=EVENTS | way_out).dataset("events").move_when == ""
+
+
+def test_a_view_that_could_never_answer_is_refused_only_with_the_new_defaults():
+    orders = {"time_column": "id", "time_format": "uuid7", "cold_rows": "error"}
+    assert parse(orders=orders).datasets[0].cold_rows == "error"
+    assert parse("defaults: 0.9", orders={"cold_rows": "error"}).datasets[0].cold_rows == "error"
+    with pytest.raises(PolicyError, match=r"datasets\.orders\.cold_rows.*`cold_rows: read`"):
+        parse("defaults: 0.9", orders=orders)

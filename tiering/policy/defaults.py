@@ -18,7 +18,12 @@ AGE_FROM = "age_from"
 
 RELEASES = {
     "0.9": Defaults(
-        age_from=AgeFrom.CALENDAR, query_engine=QueryEngine.AUTO, strict_exit_codes=True, automatic_setup=True
+        age_from=AgeFrom.CALENDAR,
+        query_engine=QueryEngine.AUTO,
+        strict_exit_codes=True,
+        automatic_setup=True,
+        separate_holds=True,
+        strict_inputs=True,
     )
 }
 """The defaults that each value of the key selects, oldest first. A released entry never changes."""
@@ -46,6 +51,8 @@ _READERS: dict[str, Callable[[object, PolicyKey], Any]] = {
     "query_engine": _read_query_engine,
     "strict_exit_codes": _read_switch,
     "automatic_setup": _read_switch,
+    "separate_holds": _read_switch,
+    "strict_inputs": _read_switch,
 }
 """The top-level keys that override one default each. They are named after the fields of `Defaults`."""
 

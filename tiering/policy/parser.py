@@ -32,6 +32,7 @@ from tiering.model import (
     TimeFormat,
 )
 from tiering.model.defaults import Defaults
+from tiering.model.table_time import time_axis
 from tiering.policy import (
     adoption,
     backups,
@@ -106,7 +107,7 @@ def parse_policies(text: str, file: str) -> Policies:
     if not isinstance(document, dict):
         raise at.error(
             "the file must be a mapping of data classes and sections",
-            "For an example of a policy file, see docs/reference/own-policy.md.",
+            "For an example of a policy file, see docs/reference/policies.md#your-own-policy.",
         )
     classes = read_classes(document, SECTIONS, at)
     if document.get(usage.CACHE) is not None:
@@ -146,7 +147,19 @@ def parse_policies(text: str, file: str) -> Policies:
         defaults=settings,
     )
     check_sources(policies.datasets, at / "datasets")
+    if settings.strict_inputs:
+        _require_usable_views(policies.datasets, at / "datasets")
     return replace(policies, version=_hash_policies(policies))
+
+
+def _require_usable_views(datasets: Sequence[Dataset], at: PolicyKey) -> None:
+    for dataset in datasets:
+        if dataset.cold_rows is ColdRows.ERROR and not time_axis(dataset).has_marker_bounds:
+            raise (at / dataset.name / "cold_rows").error(
+                f"the time of these rows is in an ID, so with `error` every query of the view live.{dataset.name} "
+                "would fail once any rows are in the lake",
+                "Write `cold_rows: read`, so that the view returns those rows too.",
+            )
 
 
 def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyKey) -> Dataset:

@@ -103,6 +103,26 @@ def test_partitions_of_local_months_go_to_the_lake_and_back(owner, kind):
 
 
 @slow
+def test_the_offset_of_a_time_option_counts_with_the_new_defaults(owner):
+    owner.create("timestamp", **UNTIL_JANUARY)
+    owner.set_policy("table: Shop.views, key: [id], time_zone: Europe/Berlin, storage: {STANDARD_IA: 7mo}")
+    owner.ok("install")
+    owner.to_lake()
+    owner.ok("run", "storage-class", "--at", NOW)
+    first_hour_in_berlin = ("--from", "2024-12-31T23:00Z", "--to", "2025-01-01T00:00Z", "--json")
+
+    def selected():
+        objects = owner.ok("objects", "list", *first_hour_in_berlin).json["objects"]
+        units = owner.ok("rehydrate", "views", "--at", NOW, *first_hour_in_berlin).json["units"]
+        return [entry["begin"][:7] for entry in objects], [entry["unit"]["begin"][:7] for entry in units]
+
+    assert selected() == (["2024-12"], ["2024-12"])
+    with (owner.directory / "deployments" / "policies.yaml").open("a") as policy:
+        policy.write("strict_inputs: true\n")
+    assert selected() == (["2025-01"], ["2025-01"])
+
+
+@slow
 def test_rows_leave_a_table_without_partitions_in_batches(owner):
     owner.create("date", months=(), rows=6000)
     owner.ok("install")

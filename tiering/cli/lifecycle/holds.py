@@ -46,6 +46,12 @@ End = Annotated[
     str | None,
     typer.Option("--to", metavar="<time>", help="The hold covers data up to, but not including, this date or time."),
 ]
+Case = Annotated[
+    str | None,
+    typer.Option(
+        "--case", metavar="<reason>", help="If several holds have this name, lift the one that has this reason."
+    ),
+]
 
 
 @hold_app.command("place")
@@ -70,7 +76,9 @@ def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End =
         name, begin_at, end_at = _parse_range(stores, subject, begin, end)
         for hold in stores.ledger.holds(name):
             if hold.begin == begin_at and hold.reason != reason:
-                output.note(f"{hold.name} is already held for: {hold.reason}. The two become one hold.")
+                is_separate = stores.policies.defaults.separate_holds
+                outcome = "Each is lifted separately." if is_separate else "The two become one hold."
+                output.note(f"{hold.name} is already held for: {hold.reason}. {outcome}")
         problems = place_hold(stores, name, begin_at, reason, actor(), end_at)
         family_names = {member.name for member in select_families(stores.policies, [name])}
         holds = [hold for hold in stores.ledger.holds() if hold.dataset in family_names and hold.begin == begin_at]
@@ -83,7 +91,7 @@ def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End =
 
 
 @hold_app.command("lift")
-def hold_lift(subject: Subject, reason: Reason, begin: Begin = None, as_json: Json = False) -> None:
+def hold_lift(subject: Subject, reason: Reason, begin: Begin = None, as_json: Json = False, case: Case = None) -> None:
     """Lift a legal hold, so that its data can be deleted again.
 
     Pass the name that `tiering hold list` shows. Instead of the hold's name, you can pass the name of the table or
@@ -95,7 +103,7 @@ def hold_lift(subject: Subject, reason: Reason, begin: Begin = None, as_json: Js
     from tiering.lifecycle.compliance import lift_hold
 
     with open_current_stores() as stores:
-        problems = lift_hold(stores, *_find_hold(stores, subject, begin), reason, actor())
+        problems = lift_hold(stores, *_find_hold(stores, subject, begin), reason, actor(), case)
     document = {"lifted": f"{subject} from {begin}" if begin else subject, "reason": reason}
     output.emit(document | {"warnings": problems}, as_json, output.record_table("", document))
     if problems:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tiering.stores.ports import Bucket
 
 lake_app = typer.Typer(
-    help="Manage the lake, and let other query engines read it.\n\nSee docs/reference/reading-the-lake.md.",
+    help="Manage the lake, and let other query engines read it.\n\nSee docs/reference/queries.md#reading-the-lake.",
     no_args_is_help=True,
 )
 objects_app = typer.Typer(no_args_is_help=True, help="List S3 objects, and restore them from S3 Deep Archive.")
@@ -55,7 +55,7 @@ def init(
     """Mark a directory as a lake, to replace a lake that is lost.
 
     Tiering refuses a directory without this mark, because its disk may not be mounted. For a new installation, `tiering
-    install` marks the directory. See docs/reference/object-stores.md#a-directory.
+    install` marks the directory. See docs/reference/servers.md#a-directory.
 
     Examples:
         tiering lake init /mnt/archive/lake
@@ -75,7 +75,7 @@ def move(
 
     The command copies and verifies every file, writes the new TIERING_LAKE to `.env`, and updates Tiering's records.
     The target must be empty. The old files stay until you delete them. If the command is interrupted, run it again. See
-    docs/reference/object-stores.md#moving-the-lake.
+    docs/reference/servers.md#moving-the-lake.
 
     Examples:
         tiering lake move s3://company-archive/orders
@@ -131,7 +131,7 @@ def serve(as_json: Json = False) -> None:
 
     PostgreSQL connects to this service with postgres_fdw. The service is needed if the policy file sets `cold_rows:
     read` for a table, in which case `tiering up` starts the service. The service listens on the address in
-    TIERING_LAKE_SERVICE_LISTEN. See docs/reference/lake-service.md.
+    TIERING_LAKE_SERVICE_LISTEN. See docs/reference/queries.md#the-lake-service.
 
     Examples:
         tiering lake serve

@@ -7,6 +7,7 @@ after a restore.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -15,7 +16,7 @@ from datetime import UTC, datetime
 from tiering import errors
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.compliance import HoldChange, Subject, held_until, holds_in_force
+from tiering.lifecycle.plan.compliance import HoldChange, Subject, combine_holds, held_until, holds_in_force
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.model import Unit
 from tiering.policy.spans import add_span
@@ -34,8 +35,9 @@ def place_hold(
     """Place a legal hold on the time range `[begin, end)` of a dataset.
 
     Without `end`, the hold covers the one time range (unit) that starts at `begin`. Without `begin`, it covers the
-    whole dataset. A second hold with the same start replaces the reason, and can only extend the range. The hold also
-    covers the dataset's parent and child tables, because their rows belong to the same records.
+    whole dataset. The hold also covers the dataset's parent and child tables, because their rows belong to the same
+    records. A second hold with the same start replaces the first, and can only extend its range. With `separate_holds`,
+    it does so only if it has the same reason.
 
     Returns:
         A warning for each location where the hold could not be recorded. The hold is in force nevertheless.
@@ -60,39 +62,69 @@ def place_hold(
     with _lock_current_holds(stores, actor) as changes:
         placed_at = server_time(stores.warm)
         in_force = holds_in_force(changes)
+        is_separate = stores.policies.defaults.separate_holds
         placements = []
+        combined_holds = []
         for name in _family_names(stores, dataset):
-            replaced_times = _placement_times(changes, (name, begin))
-            placement = HoldChange(name, _to_utc(begin), placed_at, reason, actor, replaced_times, _to_utc(end))
-            placements.append(replace(placement, range_end=held_until([placement, *in_force.get((name, begin), ())])))
+            earlier = in_force.get((name, begin), [])
+            kept = [hold for hold in earlier if is_separate and hold.reason != reason]
+            replaced = [hold for hold in earlier if hold not in kept]
+            placement = HoldChange(name, _to_utc(begin), placed_at, reason, actor, _times_of(replaced), _to_utc(end))
+            placements.append(replace(placement, range_end=held_until([placement, *replaced])))
+            combined_holds.append(combine_holds([placements[-1], *kept]))
         # The records go first. After a crash before the ledger's update, the next `_apply_records` completes it.
         problems = compliance_records.add_compliance_records(stores, placements)
-        for placement in placements:
-            _place_in_ledger(stores, placement)
+        for hold in combined_holds:
+            _place_in_ledger(stores, hold)
     # The new mark makes a restore to before the hold a divergence, which stops expiry until the hold is reapplied.
     marks.advance_marks(stores)
     return problems
 
 
-def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
+def lift_hold(
+    stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str, case: str | None = None
+) -> list[str]:
     """Lift a legal hold, and return a warning for each location where this could not be recorded.
 
-    Raise NotFound if there is no such hold.
+    If several holds have the same start, `case` is the reason of the one to lift.
+
+    Raises:
+        NotFound: There is no such hold.
+        BadArgument: `case` is needed, or matches none of the holds.
     """
     stores.ownership.require("lift a hold", [LAKE])
     with _lock_current_holds(stores, actor) as changes:
-        ends = {}
-        for name in _family_names(stores, dataset):
-            if times := _placement_times(changes, (name, begin)):
-                ends[name] = times
-        problems = compliance_records.add_compliance_records(
-            stores, [HoldChange(name, _to_utc(begin), None, reason, actor, ends[name]) for name in ends]
-        )
-        # If there is no such hold, the ledger is still called, so that it raises NotFound.
-        for name in ends or [dataset]:
-            stores.ledger.lift_hold(name, begin, reason, actor)
+        in_force = holds_in_force(changes)
+        holds = {name: in_force[name, begin] for name in _family_names(stores, dataset) if (name, begin) in in_force}
+        _require_one_case(stores, _hold_name(dataset, begin), holds.get(dataset, []), case)
+        lifts = []
+        for name, placements in holds.items():
+            if ended := [hold for hold in placements if case in (None, hold.reason)]:
+                lifts.append(HoldChange(name, _to_utc(begin), None, reason, actor, _times_of(ended)))
+        problems = compliance_records.add_compliance_records(stores, lifts)
+        if not holds:
+            stores.ledger.lift_hold(dataset, begin, reason, actor)  # raises NotFound
+        for lift in lifts:
+            if kept := [hold for hold in holds[lift.dataset] if hold.placed_at not in lift.ends]:
+                with stores.warm.transaction("audit", lift.dataset) as connection:
+                    append_audit(connection, actor, "lift-hold", lift.dataset, begin, {"reason": reason, "case": case})
+                _place_in_ledger(stores, combine_holds(kept))
+            else:
+                stores.ledger.lift_hold(lift.dataset, begin, reason, actor)
     marks.advance_marks(stores)
     return problems
+
+
+def _require_one_case(stores: Stores, name: str, placements: Sequence[HoldChange], case: str | None) -> None:
+    reasons = sorted({placement.reason for placement in placements})
+    if case is None and len(reasons) > 1 and stores.policies.defaults.separate_holds:
+        cause = f"{len(reasons)} holds have this name"
+    elif case is not None and reasons and case not in reasons:
+        cause = f"no hold with this name was placed for {case!r}"
+    else:
+        return
+    options = " or ".join(f"--case {shlex.quote(reason)}" for reason in reasons)
+    raise errors.BadArgument("lift hold on", name, cause, f"Nothing was lifted. Select a hold with {options}.")
 
 
 def find_named_holds(stores: Stores, name: str) -> list[Subject]:
@@ -252,7 +284,7 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
         active_end = active_ends.get(subject)
         is_too_short = end is not None and (active_end is None or active_end < end)
         if active_holds.get(subject) not in placement_times or is_too_short:
-            pending_changes.append(replace(placements[0], range_end=end))
+            pending_changes.append(combine_holds(placements))
 
     # A subject may have been lifted several times. The record that ends the ledger's placement is preferred, because
     # its actor and reason go into the audit trail.
@@ -268,8 +300,7 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
     return pending_changes
 
 
-def _placement_times(changes: Sequence[HoldChange], subject: Subject) -> tuple[datetime, ...]:
-    placements = holds_in_force(changes).get(subject, ())
+def _times_of(placements: Sequence[HoldChange]) -> tuple[datetime, ...]:
     return tuple(sorted({placement.placed_at for placement in placements if placement.placed_at}))
 
 

@@ -16,6 +16,7 @@ from os.path import commonprefix
 from tiering import errors
 from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, nearest_class, restore_ready_at
 from tiering.model import Dataset, StorageClass, Unit
+from tiering.model.table_time import read_bound
 from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects, record_restore_state
 from tiering.stores.ledger.units import append_audit
@@ -51,9 +52,16 @@ def find_objects(
     return [
         row
         for row in rows
-        if (end is None or row.begin < end)
-        and (begin is None or ends.get((row.dataset, row.begin), row.created_at) > begin)
+        if _overlaps(stores, row.dataset, (row.begin, ends.get((row.dataset, row.begin), row.created_at)), begin, end)
     ]
+
+
+def _overlaps(
+    stores: Stores, name: str, stored: tuple[datetime, datetime], begin: datetime | None, end: datetime | None
+) -> bool:
+    dataset = stores.policies.dataset(name)
+    begin, end = (bound and read_bound(dataset, bound, stores.policies.defaults) for bound in (begin, end))
+    return (end is None or stored[0] < end) and (begin is None or stored[1] > begin)
 
 
 def find_restorable(
@@ -77,7 +85,7 @@ def find_restorable(
         contents = [units[row.dataset, word] for word in words if (row.dataset, word) in units]
         if not contents:
             records.setdefault(row.location, row)
-        elif (end is None or contents[0].begin < end) and (begin is None or contents[-1].end > begin):
+        elif _overlaps(stores, row.dataset, (contents[0].begin, contents[-1].end), begin, end):
             records.setdefault(row.location, replace(row, begin=contents[0].begin, created_at=contents[-1].end))
     return list(records.values())
 

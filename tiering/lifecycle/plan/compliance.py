@@ -10,7 +10,7 @@ import hashlib
 import hmac
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, ClassVar
@@ -112,6 +112,12 @@ def holds_in_force(changes: Sequence[HoldChange]) -> dict[Subject, list[HoldChan
 def held_until(placements: Iterable[HoldChange]) -> datetime | None:
     """Return the latest end of the time ranges under these legal holds, or None if no hold records an end."""
     return max((placement.range_end for placement in placements if placement.range_end), default=None)
+
+
+def combine_holds(placements: Sequence[HoldChange]) -> HoldChange:
+    """Return the first of several legal holds on one target, with the reasons of all and the longest range."""
+    reasons = dict.fromkeys(placement.reason for placement in placements)
+    return replace(placements[0], reason="; ".join(reasons), range_end=held_until(placements))
 
 
 def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:

@@ -117,7 +117,8 @@ def refuse_edits(name: str, root: str, edits: Sequence[PolicyEdit], units: int) 
         f"the policy file now has {present}, but Tiering has already moved {plural(units, 'time range')} with "
         f"{recorded}"
     )
-    return errors.PolicyError("use the definition of", name, cause, f"{hint}. See docs/reference/upgrade-policy.md.")
+    hint += ". See docs/reference/policies.md#changing-a-policy."
+    return errors.PolicyError("use the definition of", name, cause, hint)
 
 
 def refuse_held_edits(name: str, hold_name: str, edits: Sequence[PolicyEdit]) -> errors.PolicyError:
@@ -158,7 +159,10 @@ def refuse_taken_names(name: str, taken_names: Sequence[str]) -> errors.PolicyEr
         f"the objects that Tiering would create for {name} have the same names as existing objects that Tiering "
         f"did not create: {', '.join(taken_names)}"
     )
-    hint = "Rename those objects, or give the dataset another name in the policy file. See docs/internals/ownership.md."
+    hint = (
+        "Rename those objects, or give the dataset another name in the policy file. See "
+        "docs/internals/architecture.md#ownership."
+    )
     return errors.PolicyError("use the name of", name, cause, hint)
 
 
