@@ -113,8 +113,8 @@ check: $(TEST_STAMP) ## check format, lint, types, structure and the site, and r
 	$(PY) -m pytest -q $(SKIPS) $(PURE)
 
 docs: $(TEST_STAMP) ## regenerate the references of commands and settings from the code, and prefect.yaml from the policy
-	@$(PY) -m tests.cli.reference
-	@$(PY) -m tests.cli.settings_reference
+	@$(PY) -m infra.site.commands_page
+	@$(PY) -m infra.site.settings_page
 	@$(PY) -m tiering.cli schedules export --shipped --force --out prefect.yaml
 
 site: $(TEST_STAMP) ## serve the manual, with search and the Python API, at http://127.0.0.1:8000

@@ -8,8 +8,8 @@ from pathlib import Path
 from markdown import markdown
 from markdown_it import MarkdownIt
 
+from infra.site import commands_page, settings_page
 from infra.site.pages import adapt_layout, find_moved_sections, write_redirects
-from tests.cli import reference, settings_reference
 from tiering.settings import RecoverySettings
 
 ROOT = Path(__file__).parents[1]
@@ -19,18 +19,18 @@ ELSEWHERE = {"TIERING_STACK_DIR", "TIERING_FORK_SERVER"}
 
 
 def test_settings_reference_is_up_to_date():
-    assert settings_reference.PAGE.read_text(encoding="utf-8") == settings_reference.render(), "run `make docs`"
+    assert settings_page.PAGE.read_text(encoding="utf-8") == settings_page.render(), "run `make docs`"
 
 
 def test_settings_reference_lists_every_setting_once():
-    listed = re.findall(r"^### `(TIERING_\w+)`", settings_reference.render(), re.MULTILINE)
-    names = settings_reference.FIELDS.keys() | RecoverySettings.model_fields.keys()
+    listed = re.findall(r"^### `(TIERING_\w+)`", settings_page.render(), re.MULTILINE)
+    names = settings_page.FIELDS.keys() | RecoverySettings.model_fields.keys()
     variables = {f"TIERING_{name.upper()}" for name in names} | ELSEWHERE
     assert sorted(listed) == sorted(variables), "each field must match one `<!-- settings: … -->` line of the page"
 
 
 def test_command_reference_is_up_to_date():
-    assert reference.PAGE.read_text(encoding="utf-8") == reference.render(), "run `make docs`"
+    assert commands_page.PAGE.read_text(encoding="utf-8") == commands_page.render(), "run `make docs`"
 
 
 def test_each_answer_in_the_table_of_topics_names_one_package_and_a_file_in_it():
@@ -120,10 +120,11 @@ def test_the_site_redirects_each_old_address_to_a_page(tmp_path):
     assert moved["#recover-production"] == "../../handbook/restore/#recover-production"
     assert find_moved_sections("README")["#guides"] == "./#handbook"
     write_redirects(tmp_path)
-    assert '"../../reference/repair/#find-the-time"' in (tmp_path / "guides/repair/index.html").read_text()
+    assert '"../../reference/backups/#find-the-time"' in (tmp_path / "guides/repair/index.html").read_text()
+    assert 'href="../../reference/backups/#repairs"' in (tmp_path / "reference/repair/index.html").read_text()
     for file in tmp_path.rglob("index.html"):
         assert not (ROOT / "docs" / f"{file.parent.relative_to(tmp_path)}.md").exists(), "this would hide a page"
-        [address] = re.findall('href="(.*?)"', file.read_text())
+        [address] = re.findall('href="([^"#]*)', file.read_text())
         assert (ROOT / "docs" / f"{(file.parent / address).resolve().relative_to(tmp_path)}.md").is_file()
 
 

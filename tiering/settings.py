@@ -95,7 +95,7 @@ class LakeLocation(BaseSettings):
         description="Tiering stores the Parquet files of moved rows here. Write the absolute path of a directory, or "
         "`s3://bucket/prefix`. The bucket is on AWS, unless you append `?endpoint=https://host:port` or set "
         "`TIERING_S3_URL`. For Azure, write `https://ACCOUNT.blob.core.windows.net/CONTAINER/PREFIX`. "
-        "See docs/reference/object-stores.md.",
+        "See docs/reference/servers.md#object-stores.",
     )
     azure_connection_string: SecretStr = Field(
         default=SecretStr(""),
@@ -272,7 +272,7 @@ class WatchdogSettings(BaseSettings):
         description="A job in Prefect fails with `NoProgress` if it makes no progress for this many seconds. "
         "Each database request times out after this many seconds, even outside Prefect. Use `0` "
         "to turn off the timeouts of jobs and of database requests. See "
-        "docs/runbooks/stuck-unit.md#a-run-that-makes-no-progress and docs/reference/timeouts.md.",
+        "docs/runbooks/stuck-unit.md#a-run-that-makes-no-progress and docs/reference/operation.md#timeouts.",
     )
 
 
@@ -373,7 +373,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         description="This setting is the address of your S3 server, in the form `http(s)://host:port`, without "
         "credentials. It is required unless you set `TIERING_LAKE`. The URL can include a path, and options such as a "
         "private CA. See "
-        "docs/reference/object-stores.md#the-url."
+        "docs/reference/servers.md#the-url."
     )
     s3_access_key: SecretStr = Field(
         default=SecretStr(""),
@@ -392,7 +392,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         default="tiering-lake",
         description="Without `TIERING_LAKE`, Tiering stores the Parquet files of moved rows in this bucket. To share a "
         "bucket, you can write "
-        "`bucket/prefix` in any bucket setting. See docs/reference/object-stores.md#a-prefix-in-a-shared-bucket.",
+        "`bucket/prefix` in any bucket setting. See docs/reference/servers.md#a-prefix-in-a-shared-bucket.",
     )
     backup_key: SecretStr | None = Field(
         default=None,
@@ -439,7 +439,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     policies: Path = Field(
         default=Path("deployments/policies.yaml"),
         description="This setting is the path of the policy file. A new installation uses `policies.yaml` in the "
-        "project directory. See docs/reference/own-policy.md#which-policy-file-is-used.",
+        "project directory. See docs/reference/policies.md#which-policy-file-is-used.",
     )
     shipped_policy: str = Field(
         default=UNRECORDED_RELEASE,
@@ -481,7 +481,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     monitor_listen: str = Field(
         default="127.0.0.1:9464",
         description="The monitor listens on this `host:port`. If you do not set an address and port 9464 is in use, "
-        "`tiering up` chooses a free port. See docs/reference/monitoring.md.",
+        "`tiering up` chooses a free port. See docs/reference/operation.md#monitoring.",
     )
     monitor_login: SecretStr | None = Field(
         default=None,
@@ -532,7 +532,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     hot_pg_operator: OfPostgres | None = Field(
         default=None,
         description="This setting identifies your CloudNativePG or Aurora cluster, so that Tiering can scale it, "
-        "block its writes and promote it. See docs/reference/operators.md.",
+        "block its writes and promote it. See docs/reference/servers.md#operators-and-aws.",
     )
     warm_pg_operator: OfPostgres | None = Field(
         default=None,
@@ -543,7 +543,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     redis_operator: OfRedis | None = Field(
         default=None,
         description="This setting identifies the RedisCluster or the ElastiCache replication group that runs your "
-        "Redis. See docs/reference/operators.md.",
+        "Redis. See docs/reference/servers.md#operators-and-aws.",
     )
     manual_promotion: DatabaseKinds = Field(
         default="",

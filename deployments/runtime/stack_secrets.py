@@ -52,7 +52,7 @@ def choose_secrets(names: list[str], directory: Path) -> list[str]:
                 "change", name, "there is no such secret", f"Use one of these names: {', '.join(bringup.SECRETS)}."
             )
         if _is_external(name, directory):
-            hint = "Change the secret on your own server (docs/reference/security.md), or unset the variable."
+            hint = "Change the secret on your own server (docs/reference/servers.md#security), or unset the variable."
             raise errors.BadArgument(
                 "change",
                 name,

@@ -25,8 +25,8 @@ REDIRECT = """\
 <!doctype html>
 <meta charset="utf-8">
 <title>This page has moved</title>
-<script>location.replace({sections}[location.hash] || "{target}" + location.hash)</script>
-<a href="{target}">This page has moved.</a>
+<script>location.replace({sections}[location.hash] || "{target}" + (location.hash || "{anchor}"))</script>
+<a href="{target}{anchor}">This page has moved.</a>
 """
 
 
@@ -97,10 +97,12 @@ def on_post_build(config: MkDocsConfig) -> None:
 def write_redirects(site: Path) -> None:
     """Write a small page at each old address, which sends the browser to the new address."""
     for old, new in MOVES["MOVED_PAGES"].items():
-        sections = find_moved_sections(old)
+        sections = json.dumps(find_moved_sections(old))
+        page, separator, anchor = new.partition("#")
         file = site / old / "index.html"
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(REDIRECT.format(sections=json.dumps(sections), target=f"../../{new}/"), encoding="utf-8")
+        text = REDIRECT.format(sections=sections, target=f"../../{page}/", anchor=separator + anchor)
+        file.write_text(text, encoding="utf-8")
 
 
 def adapt_layout(markdown: str) -> str:

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.cli.reference import walk
+from infra.site.commands_page import walk
 from tiering.cli.commands import COMMANDS, run
 
 EVERY = dict(walk())

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.reference import examples_of, is_runnable, walk
+from infra.site.commands_page import examples_of, is_runnable, walk
 from tests.support.wait import run_program
 from tiering.cli.commands import SECTIONS, SHOWN_COMMANDS, run
 

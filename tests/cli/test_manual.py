@@ -47,6 +47,15 @@ def test_a_moved_section_is_printed_from_its_new_page(capsys):
         assert json.loads(capsys.readouterr().out)["page"] == new.partition("#")[0]
 
 
+@pytest.mark.parametrize(
+    ("old", "heading"),
+    [("reference/untier", "## Bringing rows back"), ("untier#withheld-rows", "### Withheld rows")],
+)
+def test_a_page_that_was_merged_into_another_is_printed_from_there(old, heading, capsys):
+    assert run(["docs", old, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["text"].startswith(f"{heading}\n")
+
+
 def test_section_ends_at_the_next_heading(capsys):
     assert run(["docs", "docs/runbooks/alerts.md#RunFailed", "--json"]) == 0
     text = json.loads(capsys.readouterr().out)["text"]

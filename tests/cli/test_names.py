@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.reference import walk
+from infra.site.commands_page import walk
 from tests.support.commands import AT, document
 from tiering.cli import commands
 from tiering.cli.lifecycle.transitions import ACCEPTED_TRANSITIONS, planned_name

@@ -135,8 +135,8 @@ disaster_recovery:
 """
 
 TUTORIAL = "docs/handbook/first-table.md"
-EXISTING_TABLES = "docs/reference/existing-tables.md"
-OWN_POLICY = "docs/reference/own-policy.md"
+EXISTING_TABLES = "docs/reference/tables.md"
+OWN_POLICY = "docs/reference/policies.md"
 MOVE_WHEN = "docs/optional/move-when.md"
 DJANGO = "docs/optional/django.md"
 DJANGO_TABLES = """

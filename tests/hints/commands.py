@@ -12,7 +12,7 @@ from typing import Any
 
 from typer.main import get_command
 
-from tests.cli.reference import is_runnable
+from infra.site.commands_page import is_runnable
 from tests.hints.texts import VALUE, Text
 from tiering.cli.commands import COMMANDS, app
 

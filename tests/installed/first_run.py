@@ -1,4 +1,4 @@
-"""Run the steps of docs/reference/installed.md, verbatim, with the installed package: `make installed`.
+"""Run the steps of docs/reference/servers.md#installing-the-package with the installed package: `make installed`.
 
 A wheel is built and installed into a new environment; the page's commands then run in an empty directory beside a
 foreign package `flows`. That installation, and one from the Git URL of the last commit, then run the tutorial.
@@ -27,7 +27,7 @@ from tests.handbook.first_table import remove_tiering, tier_the_first_table
 from tests.handbook.shop import open_shop
 
 PROJECT = Path(__file__).parents[2]
-PAGE = PROJECT / "docs/reference/installed.md"
+PAGE = PROJECT / "docs/reference/servers.md"
 PYTHON = shlex.quote(sys.executable)
 UV_INSTALL = f"{PYTHON} -m uv pip install -q --python env/bin/python"
 """From its cache, uv installs in seconds what takes pip minutes."""
@@ -35,7 +35,8 @@ UV_INSTALL = f"{PYTHON} -m uv pip install -q --python env/bin/python"
 
 def steps() -> list[str]:
     """Read the page's commands, without their comments."""
-    block = PAGE.read_text(encoding="utf-8").split("```sh\n")[1].split("```")[0]
+    section = PAGE.read_text(encoding="utf-8").partition("\n## Installing the package\n")[2]
+    block = section.split("```sh\n")[1].split("```")[0]
     return [re.sub(r"\s{3,}#.*", "", line) for line in block.splitlines()]
 
 

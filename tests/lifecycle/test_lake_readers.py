@@ -1,4 +1,4 @@
-"""External engines can read what a move wrote, as described in docs/reference/reading-the-lake.md."""
+"""External engines can read what a move wrote, as described in docs/reference/queries.md#reading-the-lake."""
 
 from __future__ import annotations
 

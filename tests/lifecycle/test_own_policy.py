@@ -186,7 +186,7 @@ def test_every_command_works_without_mongodb_and_redis(site, caplog):
 
 @pytest.mark.slow
 def test_the_commands_of_the_guide_to_an_own_policy_work(site):
-    page = (SHIPPED.parents[1] / "docs/reference/own-policy.md").read_text()
+    page = (SHIPPED.parents[1] / "docs/reference/policies.md").read_text().partition("\n## Your own policy\n")[2]
     blocks = dict(reversed(re.findall("```(yaml|sql)\n(.*?)```", page, re.DOTALL)))
     write(site, {"policies.yaml": blocks["yaml"], "readings.sql": blocks["sql"]})
     (site.directory / "readings.csv").write_text(re.search("printf '(.*)'", page)[1].replace("\\n", "\n"))

@@ -27,7 +27,7 @@ from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute
 
-GUIDE = Path(__file__).parents[2] / "docs/reference/checkpoints.md"
+GUIDE = Path(__file__).parents[2] / "docs/reference/tables.md"
 
 
 def expect(name, severity="critical", **kwargs):
@@ -214,6 +214,6 @@ def test_great_expectations_loads_the_shipped_suites_and_the_example():
 
 
 def test_guide_lists_the_compiled_expectations():
-    section = GUIDE.read_text().split("\n## Compiled expectations\n")[1].split("\n## ")[0]
+    section = GUIDE.read_text().split("\n### Compiled expectations\n")[1].split("\n#")[0]
     table = "".join(line for line in section.splitlines() if line.startswith("|"))
     assert set(re.findall(r"`(expect_\w+)`", table)) == set(COMPILED_TYPES)

@@ -21,7 +21,7 @@ from tiering.stores.postgres import late_guard
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/reference/schema-dumps.md"
+PAGE = ROOT / "docs/reference/tables.md"
 RELEASE_0_7 = "0e131b9b"
 POLICY = "shop: {hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 1y, retention: 10y}\ndatasets:\n"
 DATASETS = {

@@ -167,7 +167,7 @@ def test_a_lost_directory_is_restored_with_the_commands_in_the_manual(site, tmp_
     site.ok("backup", "lake")
     shutil.rmtree(site.lake)
 
-    page = (Path(__file__).parents[2] / "docs/reference/object-stores.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/servers.md").read_text()
     commands = page.partition("If the directory is lost")[2].split("```")[1].splitlines()[1:]
     for command in commands:
         site.ok(*shlex.split(command.replace("/mnt/archive/lake", shlex.quote(str(site.lake))), comments=True)[1:])

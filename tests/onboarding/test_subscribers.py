@@ -13,7 +13,7 @@ from tiering.embedded import Stack
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shared_connections")]
 
-GUIDE = Path(__file__).parents[2] / "docs/reference/existing-tables.md"
+GUIDE = Path(__file__).parents[2] / "docs/reference/tables.md"
 LAYOUTS = pytest.mark.parametrize("is_partitioned", [False, True], ids=["ordinary", "partitioned"])
 
 

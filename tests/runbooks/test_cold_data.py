@@ -18,7 +18,7 @@ def add_cold_day(site, *day):
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
 
 
-@follows("../reference/rehydrate", "Rehydrating cold data")
+@follows("../reference/queries", "Rehydrating cold data")
 def test_range_is_rehydrated_by_the_command_and_by_the_flow(served_site):
     def warm_days():
         return site.sql("SELECT to_char(ts AT TIME ZONE 'UTC', 'MM-DD'), count(*) FROM warm.market_bars GROUP BY 1")
@@ -30,13 +30,13 @@ def test_range_is_rehydrated_by_the_command_and_by_the_flow(served_site):
     add_cold_day(site, 2022, 4, 1)
     assert warm_days() == []
 
-    shell.follow("../reference/rehydrate", "Rehydrating cold data", only="tiering rehydrate")
+    shell.follow("../reference/queries", "Rehydrating cold data", only="tiering rehydrate")
     assert warm_days() == [("01-03", 10)]
     add_cold_day(site, 2022, 3, 31)
-    shell.follow("../reference/rehydrate", "Rehydrating cold data", only="prefect")
+    shell.follow("../reference/queries", "Rehydrating cold data", only="prefect")
     assert sorted(warm_days()) == [("01-03", 10), ("03-31", 10)]
 
-    assert "rehydrated" in shell.inline("../reference/rehydrate", "Lifetime", "tiering explain market_bars").out
+    assert "rehydrated" in shell.inline("../reference/queries", "Lifetime", "tiering explain market_bars").out
     assert site.count("market_bars") == 31
 
 

@@ -10,7 +10,7 @@ from tests.support.setups.installation import NOW, days_ago
 pytestmark = pytest.mark.slow
 
 
-@follows("../reference/legal-hold", "Find data at risk")
+@follows("../reference/erasure", "Find data at risk")
 def test_data_at_risk_is_found_and_held(site, shell):
     site.add_bars(NOW, 1)
     site.add_bars(datetime(2013, 1, 7, 15, tzinfo=UTC), 10)
@@ -18,13 +18,13 @@ def test_data_at_risk_is_found_and_held(site, shell):
     site.add_bars(datetime(2014, 1, 6, 15, tzinfo=UTC), 10)
     site.move("market_bars", "hot-to-warm")
 
-    due, expired = shell.follow("../reference/legal-hold", "Find data at risk")
+    due, expired = shell.follow("../reference/erasure", "Find data at risk")
     assert "market_bars/2014-01-06" in due.out
     assert "tier_trash.market_bars_20130107" in expired.out
     shell.run("tiering hold place market_bars --reason 'order of 3 March'")
     for verb in ("place", "lift"):
         shell.run(f"tiering hold {verb} market_bars/2014-01-06 --reason 'case 12/2024'")
-    holds = shell.inline("../reference/legal-hold", "Place or lift a hold", "tiering hold list")
+    holds = shell.run("tiering hold list")
     assert "order of 3 March" in holds.out
     assert "2014-01-06" not in holds.out
 

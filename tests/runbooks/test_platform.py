@@ -91,7 +91,7 @@ def test_drills_pass_find_a_corruption_and_leave_evidence(platform):
     assert good_at <= datetime.fromisoformat(last_good) <= bad_at
 
 
-@follows("../reference/upgrade-policy", "1. Preview the change", "2. Apply it", "3. Verify")
+@follows("../reference/policies", "Changing a policy")
 def test_shorter_hot_age_is_previewed_applied_and_recorded(platform, tmp_path):
     platform.add_bars(days_ago(20), 10)
     platform.add_bars(days_ago(5), 10)
@@ -102,17 +102,17 @@ def test_shorter_hot_age_is_previewed_applied_and_recorded(platform, tmp_path):
     shell.run("git init -q && git add deployments && git commit -qm before")
     scratch = {"/tmp/": f"{tmp_path}/"}
 
-    *_, difference = shell.follow(
-        "../reference/upgrade-policy", "1. Preview the change", fill=scratch, codes={"diff": 1}
-    )
+    page = ("../reference/policies", "Changing a policy")
+    *_, difference = shell.follow(*page, only=slice(3), fill=scratch, codes={"diff": 1})
     assert f"market_bars/{days_ago(5):%Y-%m-%d}" in difference.out
-    _, started, _ = shell.follow("../reference/upgrade-policy", "2. Apply it", fill=scratch | {"…": "two days"})
+    shell.follow(*page, only=slice(3, None), fill=scratch | {"…": "two days"})
+    started = shell.run("tiering up")
     assert "mongo: already up" in started.err, "the shell setup does not make the servers look external"
 
     platform.move("market_bars", "hot-to-warm")
     assert platform.sql("SELECT count(*) FROM warm.market_bars") == [(20,)]
-    assert "2d" in shell.inline("../reference/upgrade-policy", "3. Verify", "tiering policies lint").out
-    [versions] = shell.follow("../reference/upgrade-policy", "3. Verify")
+    assert "2d" in shell.run("tiering policies lint").out
+    versions = shell.run('warm -c "select policy_version, count(*) from tiering.move group by 1"')
     assert "(2 rows)" in versions.out
 
 

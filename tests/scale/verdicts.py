@@ -16,7 +16,7 @@ CPU_GROWTH_MAX = 1.25
 
 @dataclass
 class Figures:
-    """What one operation cost. docs/reference/sizing.md says how each figure is measured.
+    """What one operation cost. docs/reference/performance.md#sizing says how each figure is measured.
 
     Attributes:
         rows_read: by table. Partitions count for their parent.

@@ -68,7 +68,7 @@ class Tables:
             except psycopg2.errors.ObjectNotInPrerequisiteState:
                 if (verb, dataset) != ("delete", "readings"):
                     raise
-                return 0  # `late-delete` in docs/reference/same-answer.md
+                return 0  # `late-delete` in docs/reference/limits.md#errors-by-design
             return cursor.rowcount
 
 

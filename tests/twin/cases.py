@@ -1,4 +1,4 @@
-"""The errors by design that a history can meet. docs/reference/same-answer.md has an entry for each."""
+"""The errors by design that a history can meet. docs/reference/limits.md#errors-by-design has an entry for each."""
 
 from __future__ import annotations
 

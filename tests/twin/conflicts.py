@@ -43,7 +43,7 @@ class UpsertedDocuments(Documents):
             self.world.tiering("run", "merge", "--dataset", self.name, "--at", place_of(day, 0)[1])
 
     def _upsert(self, day, slot, random):
-        """Return whether some reads cannot know of the conflict until a check (docs/reference/same-answer.md)."""
+        """Return whether some reads cannot know of the conflict until a check (docs/reference/limits.md)."""
         query = {"_id": self.choose_id(day, slot, random)}
         old = self.twin.find_one(query)
         is_moved = not self.hot.find_one(query)

@@ -23,7 +23,7 @@ class Migration:
     Attributes:
         statements: with `<table>` for the table's name.
         expressions: column → its new value, for when a message asks for it. `<old>` is the column that it replaced.
-        recent_rows_min: with fewer recent rows, it need not be noticed (docs/reference/migrations.md).
+        recent_rows_min: with fewer recent rows, it need not be noticed (docs/reference/changes.md#migrations).
     """
 
     statements: str

@@ -147,7 +147,7 @@ class Tables(Updates, Pair):
         return [row for row, is_found in zip(rows, answer["found"], strict=True) if is_found]
 
     def _write_sql(self, way, rows, facts):
-        """Send both the same statement, except where docs/reference/same-answer.md states another rule."""
+        """Send both the same statement, except where docs/reference/limits.md#errors-by-design states another rule."""
         twins_way = way
         twins_rows = rows
         if way in ("update", "remove"):  # they reach the rows of the hot table

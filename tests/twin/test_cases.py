@@ -9,36 +9,19 @@ from tests.twin import operations as op
 from tests.twin.cases import CASES, Attempt, find_case
 from tests.twin.run import open_pair
 from tests.twin.world import open_world
+from tiering.process.manual import find_section
 
 ROOT = Path(__file__).parents[2]
 COLD = 0
 WARM = 1
 HOT = 3
 ALL = tuple(op.SLOTS)
-ENTRY = re.compile(r"`(?P<case>.+)`\n\n(.+\n)+\n- Error: .+\n- What to do: (.+\n)+- Test: (?P<tests>.+)")
 
 
-def read_entries():
-    """Return case → the tests that its entry names."""
-    page = (ROOT / "docs/reference/same-answer.md").read_text(encoding="utf-8")
-    section = page.partition("## Errors by design")[2].partition("\n## ")[0]
-    entries = [ENTRY.match(text) for text in section.split("\n#### ")[1:]]
-    assert all(entries)
-    tests = {entry["case"]: entry["tests"].replace("`", "").split(", ") for entry in entries}
-    assert len(tests) == len(entries), "a case has two entries"
-    return tests
-
-
-def test_the_table_lists_exactly_the_cases_that_the_twin_accepts():
-    assert {case for case, tests in read_entries().items() if "twin" in tests} == CASES.keys()
-
-
-def test_the_other_rows_name_tests_that_exist():
-    for file, _, name in (
-        test.partition("::") for tests in read_entries().values() for test in tests if test != "twin"
-    ):
-        text = (ROOT / file).read_text(encoding="utf-8")
-        assert f"def {name or 'test_'}" in text
+def test_the_manual_lists_exactly_the_cases_that_the_twin_accepts():
+    page = (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")
+    listed = re.findall(r"^\| `([a-z-]+)` \|", find_section(page, "errors-by-design"), re.MULTILINE)
+    assert sorted(listed) == sorted(CASES)
 
 
 def test_an_error_is_by_design_only_where_its_condition_holds():

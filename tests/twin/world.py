@@ -163,7 +163,7 @@ class TwinEnvironment(SharedServerEnvironment):
 
     @cached_property
     def catalog(self):
-        """The Iceberg catalog, opened as docs/reference/reading-the-lake.md shows."""
+        """The Iceberg catalog, opened as docs/reference/queries.md#reading-the-lake shows."""
         url = self.site.setting("warm_pg_url").replace("postgresql://", "postgresql+psycopg2://")
         properties = {"uri": f"{url}{'&' if '?' in url else '?'}options=-csearch_path%3Dtiering", "s3.region": EAST}
         if self._azurite:

@@ -56,7 +56,8 @@ def delete(
     matching row, nothing is deleted.
 
     Tiering rewrites only the time ranges that contain matching rows. For a limited time (the undo window), `tiering
-    undo --delete` can bring the deleted rows back. After a crash, run the command again. See docs/reference/delete.md.
+    undo --delete` can bring the deleted rows back. After a crash, run the command again. See
+    docs/reference/changes.md#deleting-rows.
 
     Examples:
         tiering delete orders --where "shop_id = 7" --dry-run
@@ -168,7 +169,7 @@ def update(
 
     Tiering rewrites only the time ranges that contain matching rows. For a limited time (the undo window), `tiering
     undo --update` can restore the old values. After a crash, run the same command again: no row is changed twice. See
-    docs/reference/update.md.
+    docs/reference/changes.md#updating-rows.
 
     Examples:
         tiering update orders --set "total = 0" --where "id = 7" --dry-run

@@ -58,7 +58,7 @@ def monitor(
     """Serve the status page and /metrics, and send alerts.
 
     The monitor regularly reads metrics from every data store, and exposes them to Prometheus. `tiering up` starts a
-    monitor automatically. See docs/reference/monitoring.md.
+    monitor automatically. See docs/reference/operation.md#monitoring.
 
     Examples:
         tiering monitor

@@ -56,7 +56,8 @@ def untier(
 
     Your application can keep reading and writing while rows are moved back. Tiering verifies the returned rows before
     it marks its own copy of those rows for deletion. The returned rows do not move or expire again until you run this
-    command with --resume-tiering. After a crash, run the command again. See docs/reference/untier.md.
+    command with --resume-tiering. After a crash, run the command again. See
+    docs/reference/changes.md#bringing-rows-back.
 
     Examples:
         tiering untier orders --dry-run
@@ -141,7 +142,7 @@ def withheld(
     If a constraint or trigger of your table rejects a row, `tiering untier` withholds that row, which means that
     Tiering keeps the row outside your table. After you use --set or --drop, every withheld row that your table now
     accepts is put back immediately. After --set or --drop, a copy of the original rows is kept for two weeks. Write
-    conditions and values in PostgreSQL's SQL. See docs/reference/untier.md.
+    conditions and values in PostgreSQL's SQL. See docs/reference/changes.md#bringing-rows-back.
 
     Examples:
         tiering withheld orders --out withheld.csv

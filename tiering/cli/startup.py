@@ -110,7 +110,7 @@ def systemd_unit(
 
     The unit tiering.service runs `tiering up --foreground` in the current directory, as the current user. It starts
     further units for any archiver or heartbeat that `tiering up` does not run itself. Without --into, the command
-    prints only tiering.service. See docs/reference/unattended.md.
+    prints only tiering.service. See docs/reference/operation.md#running-unattended.
 
     Examples:
         tiering systemd --into units

@@ -31,7 +31,7 @@ def take_over(
     When Tiering runs on a copy of your database, it may only read the S3 buckets and MongoDB. After a take-over,
     Tiering may write to the S3 buckets and MongoDB when it runs on the database copy, and no longer when it runs on the
     original. Without --confirm, the command only shows what it would do. You do not need this command after `recover`,
-    `rebuild` or `failover`. See docs/reference/copies.md.
+    `rebuild` or `failover`. See docs/reference/backups.md#staging-copies.
 
     Examples:
         tiering take-over

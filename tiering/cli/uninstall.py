@@ -22,7 +22,7 @@ def uninstall(
 
     All moved rows must be back in your own tables, so run `tiering untier DATASET` first. Your tables, collections,
     buckets and backups are kept. Tiering's record of moves, its audit trail and the old copies that it kept for undo
-    are deleted. See docs/reference/untier.md.
+    are deleted. See docs/reference/changes.md#bringing-rows-back.
 
     Examples:
         tiering uninstall --dry-run

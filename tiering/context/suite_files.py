@@ -64,8 +64,8 @@ def suite_remedy(dataset: Dataset) -> str:
     """Return the advice to show to the user when a dataset's data quality rules cannot be run."""
     if dataset.suite_file:
         return (
-            "Correct the suite of data quality rules (docs/reference/checkpoints.md). Until then, the dataset's rows "
-            "are not moved."
+            "Correct the suite of data quality rules (docs/reference/tables.md#data-quality-checks). Until then, the "
+            "dataset's rows are not moved."
         )
     return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
 

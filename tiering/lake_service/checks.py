@@ -134,7 +134,7 @@ def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
                 cause = f"this transaction asks for a lake file of {unit.name} that is not in Tiering's records"
                 hint = (
                     "Retry the transaction. If this database is a copy of another database, it needs its own lake "
-                    "service: see docs/reference/copies.md."
+                    "service: see docs/reference/backups.md#staging-copies."
                 )
                 raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, hint)
     return records

@@ -8,7 +8,7 @@ from functools import lru_cache
 from pathlib import PurePosixPath
 from urllib.parse import unquote, urlsplit
 
-REFERENCE = "docs/reference/object-stores.md"
+REFERENCE = "docs/reference/servers.md#object-stores"
 
 IF_NONE_MATCH = "if-none-match"
 NO_CREATE_ONLY = "none"

@@ -30,9 +30,14 @@ class Defaults:
         strict_exit_codes: Whether `up` fails if a service does not start, and `doctor` if an alert fires.
         automatic_setup: Whether `install` sets up the backups, and `up` runs the WAL archiver and the heartbeat also on
             the user's own servers.
+        separate_holds: Whether legal holds with the same start and different reasons are lifted separately.
+        strict_inputs: Whether the offset of a time always counts, even for a table with local times, and whether a
+            policy is refused if every query of a live view would fail.
     """
 
     age_from: AgeFrom | None = None
     query_engine: QueryEngine = QueryEngine.DUCKDB
     strict_exit_codes: bool = False
     automatic_setup: bool = False
+    separate_holds: bool = False
+    strict_inputs: bool = False

@@ -46,7 +46,8 @@ def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             f"SQL that names {dataset.hot_table} with its schema reads only the hot rows. The view has no primary key, "
             "FOR UPDATE locks nothing, and a correlated subquery reads the cold rows for each outer row"
         )
-        yield limit(text, f"Point reporting roles at the schema {dataset.history_schema}: docs/reference/bi-tools.md.")
+        page = "docs/reference/queries.md#history-views"
+        yield limit(text, f"Point reporting roles at the schema {dataset.history_schema}: {page}.")
         yield from _check_jit(stores, dataset)
 
 

@@ -235,12 +235,12 @@ KINDS = {
         "subscription with copy_data = false."),
     "published deletes": ItemKind(
         _OF_ROWS, "subscribers of the publication {name} will delete the rows that are moved out of {table}",
-        "To let them keep the rows, follow docs/reference/existing-tables.md#subscribers-that-keep-rows.",
+        "To let them keep the rows, follow docs/reference/tables.md#subscribers-that-keep-rows.",
         "the subscribers may delete those rows"),
     "published inserts": ItemKind(
         _OF_ROWS, "subscribers of the publication {name} keep rows that are moved out of {table}, and stop "
         "replicating when those rows are inserted again",
-        "Give each subscriber the trigger from docs/reference/existing-tables.md#subscribers-that-keep-rows.",
+        "Give each subscriber the trigger from docs/reference/tables.md#subscribers-that-keep-rows.",
         "all subscribers accept a row twice", "{name}/inserts"),
     "logical slot": ItemKind(
         _OF_ROWS, "the replication slot {name} ({detail}) reports the rows that are moved out of {table} as deleted",

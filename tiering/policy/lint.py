@@ -68,7 +68,7 @@ def _lint_movement(policy: PolicyFile) -> Iterator[LintFinding]:
         return
     if not datasets:
         cause = "there is no dataset"
-        remedy = "Add a dataset under `datasets:` (docs/reference/own-policy.md)."
+        remedy = "Add a dataset under `datasets:` (docs/reference/policies.md#your-own-policy)."
     elif not tiered_datasets:
         cause = "every dataset is `state` or `declared`"
         remedy = "Remove `state:` from a dataset, or add another."

@@ -43,7 +43,9 @@ _NO_EFFECT = ("result_format", "catch_exceptions", "include_config", "batch_id")
 _COLUMN_LISTS = ("expect_compound_", "expect_multicolumn_", "expect_select_column_")
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
-_FORMAT_HINT = "Save a suite with `json.dump(suite.to_json_dict(), file)`, or see docs/reference/checkpoints.md."
+_FORMAT_HINT = (
+    "Save a suite with `json.dump(suite.to_json_dict(), file)`, or see docs/reference/tables.md#data-quality-checks."
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

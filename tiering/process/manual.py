@@ -28,10 +28,12 @@ def find_pages(name: str, anchor: str) -> list[tuple[str, str]]:
     names = [name] if name in known_names else [known for known in known_names if known.endswith(f"/{name}")]
     places = set()
     for old_name in names:
-        place = MOVED_SECTIONS.get(f"{old_name}#{anchor}", f"{MOVED_PAGES.get(old_name, old_name)}#{anchor}")
-        page, _, section = place.partition("#")
+        page, _, default = MOVED_PAGES.get(old_name, old_name).partition("#")
+        page, _, section = MOVED_SECTIONS.get(f"{old_name}#{anchor}", f"{page}#{anchor or default}").partition("#")
         if not section or find_section(pages[page].read_text(encoding="utf-8"), section):
             places.add((page, section))
+        elif default:
+            places.add((page, default))
     return sorted(place for place in places if place[0].startswith("handbook/")) or sorted(places)
 
 
@@ -42,7 +44,7 @@ def resolve_citations(text: str, is_installed: bool = IS_INSTALLED) -> str:
     """
 
     def command_for(citation: re.Match[str]) -> str:
-        is_page = (DIRECTORY / f"{MOVED_PAGES.get(citation[1], citation[1])}.md").is_file()
+        is_page = citation[1] in MOVED_PAGES or (DIRECTORY / f"{citation[1]}.md").is_file()
         return f"`tiering docs {citation[1]}{citation[2] or ''}`" if is_page else citation[0]
 
     return CITATION.sub(command_for, text) if is_installed else text

@@ -181,7 +181,8 @@ def _describe_unwritten(request: RepairRequest, tables: Sequence[TableDifference
     if counts.total() == counts[RowState.EQUAL]:
         finding = "No row differs from the side copy" if counts.total() else "No row of the side copy is selected"
         yield (
-            f"{finding}. If the mistake was before `--to`, try an earlier time: docs/reference/repair.md#find-the-time."
+            f"{finding}. If the mistake was before `--to`, try an earlier time: "
+            "docs/reference/backups.md#find-the-time."
         )
     elif counts[RowState.MISSING] and not request.inserts:
         rows = plural(counts[RowState.MISSING], "missing row is", "missing rows are")

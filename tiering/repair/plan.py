@@ -14,7 +14,7 @@ COPY_HINT = "Copy the rows to a new table with `--into`, and put them back with 
 TRIGGER_HINT = (
     "To restore the rows without triggers, add `--suppress all`. To run the triggers, add `--fire all`. Both "
     "options also accept a trigger's name. To copy the rows to a new table instead, use `--into`. See "
-    "docs/reference/repair.md#triggers-and-rules."
+    "docs/reference/backups.md#triggers-and-rules."
 )
 _TABLE_NAME = r'(?:\S+\.)?("[^"]+"|\w+)'
 _UPDATES = re.compile(

@@ -108,7 +108,7 @@ class TableComparison(Comparison):
             self._create_script = catalog.script_dropped_tables(self.side.hot, self.stores.hot, self._dropped_tables)
             tables = ", ".join(self._dropped_tables)
             self.warnings.append(
-                f"Dropped tables are created again: {tables}. See docs/reference/repair.md#after-a-drop."
+                f"Dropped tables are created again: {tables}. See docs/reference/backups.md#after-a-drop."
             )
 
     def _find_named_table(self) -> str:

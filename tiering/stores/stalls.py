@@ -3,7 +3,7 @@
 A timeout cannot tell whether a silent connection is waiting for hours of healthy work, for a lock, or for a hung
 server. One thread per process therefore asks the server about each request that has been waiting for a while.
 `postgres/sessions.py` and `mongo/commands.py` implement the asking and the aborting for each database.
-docs/reference/timeouts.md has the rules.
+docs/reference/operation.md#timeouts has the rules.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RUN_EXTRA_SECONDS = 300
 If this module aborted the request first, the request would only be retried.
 """
 
-HINT = "Repair the server or end the blocking session, and run again. See docs/reference/timeouts.md."
+HINT = "Repair the server or end the blocking session, and run again. See docs/reference/operation.md#timeouts."
 
 
 class RequestState(IntEnum):

@@ -1,5 +1,5 @@
 # The lake service, for datasets with `cold_rows: read`: `components: [prefect, lake-service]`, after `regions`.
-# It runs in the services' pod (docs/reference/lake-service.md).
+# It runs in the services' pod (docs/reference/queries.md#the-lake-service).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

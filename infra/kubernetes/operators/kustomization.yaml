@@ -1,5 +1,5 @@
 # Lets our pods inspect, scale and fence through the stores' operators: `components: [prefect, regions, operators]`, in
-# this order. Needs an image with EXTRAS=operators, and ../stores/rights.yaml (docs/reference/operators.md).
+# this order. Needs an image with EXTRAS=operators, and ../stores/rights.yaml (docs/reference/servers.md#operators-and-aws).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.reference import is_runnable, walk
+from infra.site.commands_page import is_runnable, walk
 from tests.lifecycle.operations.cases import CASES, WHEN_STOPPED
 from tests.support.sources import PRODUCT, ROOT, Source, sources
 from tiering.lifecycle import Operation

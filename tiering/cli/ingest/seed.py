@@ -56,7 +56,7 @@ def seed(
     contain data.
 
     Only the tables and collections of the built-in TradingAgents-CN policy are filled. A table that uses S3 Object Lock
-    is filled only if you select its data class with --class. See docs/tradingagents/samples.md.
+    is filled only if you select its data class with --class. See docs/tradingagents/classes.md#sample-data.
 
     Examples:
         tiering seed

@@ -71,7 +71,7 @@ def convert(
     are still needed.
 
     A conversion cannot be undone, so try it with --dry-run first. After a crash, run the command again. See
-    docs/reference/migrations.md.
+    docs/reference/changes.md#migrations.
 
     Examples:
         tiering convert orders

@@ -68,7 +68,7 @@ def _describe_recorded_lake() -> str:
         return f"{hint}, or add the line {LAKE}={location} to `.env`."
     return (
         f"The lake was in {location}, which no longer exists. If you have moved it, set {LAKE} to its new path. If it "
-        "is lost, see docs/reference/object-stores.md#a-directory."
+        "is lost, see docs/reference/servers.md#a-directory."
     )
 
 

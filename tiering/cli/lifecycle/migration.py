@@ -17,7 +17,7 @@ def begin(as_json: Json = False) -> None:
 
     The command rewrites Tiering's own tables so that they use text instead of your enum types. No table's rows are
     moved until you run `tiering enum-migration end`. During the migration, Tiering's views raise an error if they
-    include an enum column. See docs/reference/existing-tables.md.
+    include an enum column. See docs/reference/tables.md.
 
     Examples:
         tiering enum-migration begin

@@ -76,4 +76,5 @@ def show_result(
         result = read_result(stores.warm, parse_unit(stores, unit).name, transition)
     output.emit_text(result.validation, as_json, to_text(result.validation))
     if result.samples in ("removed", "withheld"):
-        output.note(f"Sample rows and observed values were {result.samples} (docs/reference/checkpoints.md).")
+        page = "docs/reference/tables.md#data-quality-checks"
+        output.note(f"Sample rows and observed values were {result.samples} ({page}).")

@@ -133,7 +133,7 @@ def _describe_skipped_rows(units: Sequence[UndoableMove]) -> list[str]:
         counts[move.update] += len(move.skipped_keys)
     return [
         f"The undo of update {number} skipped {plural(count, 'row')} that changed or disappeared after the update. "
-        "The result lists their keys. See docs/reference/update.md#rows-that-an-undo-skips."
+        "The result lists their keys. See docs/reference/changes.md#rows-that-an-undo-skips."
         for number, count in counts.items()
         if count
     ]

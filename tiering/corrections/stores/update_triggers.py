@@ -141,7 +141,8 @@ def describe_plain_update(dataset: Dataset) -> str:
     name = dataset.root.name
     return (
         f"bring the rows back with `tiering untier {name}`, change them with an SQL UPDATE, and then run "
-        f"`tiering untier {name} --resume-tiering`. To bring back only a time range, see docs/reference/update.md."
+        f"`tiering untier {name} --resume-tiering`. To bring back only a time range, see "
+        "docs/reference/changes.md#updating-rows."
     )
 
 

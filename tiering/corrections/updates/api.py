@@ -338,7 +338,7 @@ def _apply_skipped_choice(
         hint = (
             "The skipped rows may still contain the result of that earlier update, so this update could change "
             "them twice. Add `--skipped-rows leave` to update only the other rows. See "
-            "docs/reference/update.md#rows-that-an-undo-skips."
+            "docs/reference/changes.md#rows-that-an-undo-skips."
         )
         raise errors.AlreadyExists("update", selection.dataset.name, cause, hint)
     return other_rows

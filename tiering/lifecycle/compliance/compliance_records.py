@@ -141,7 +141,7 @@ def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> li
         detail = locations[0].problem or unread_records[0].removesuffix(".")
         hint = (
             f"Nothing was deleted. Make the objects under {COMPLIANCE_PREFIX}{kind}/ readable, and try again. See "
-            "docs/reference/legal-hold.md."
+            "docs/reference/erasure.md#legal-hold."
         )
         raise errors.StoreUnavailable(
             required_for, "refused", f"Tiering's records of {kind} cannot be read. {detail}", hint

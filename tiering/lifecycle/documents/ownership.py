@@ -2,7 +2,7 @@
 
 Tiering labels its collections with a special marker index. Older releases did not, and a restore may omit indexes. Such
 collections are recognized from Tiering's metadata or from their time index, and get the marker at the next install. See
-docs/internals/ownership.md.
+docs/internals/architecture.md#ownership.
 """
 
 from __future__ import annotations

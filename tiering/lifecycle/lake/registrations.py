@@ -63,7 +63,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
         )
         raise Unsupported("register the lake in", catalog_name, cause, hint)
     if is_azure(stores.lake_bucket):
-        hint = "Read the lake through its own catalog; see docs/reference/reading-the-lake.md."
+        hint = "Read the lake through its own catalog; see docs/reference/queries.md#reading-the-lake."
         raise Unsupported("register the lake in", catalog_name, "only a lake on S3 can be registered", hint)
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])

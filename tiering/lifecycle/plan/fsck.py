@@ -96,7 +96,7 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
         "Iceberg and the ledger disagree on this file's size or row count. Check which is correct."
     ),
     FindingCode.SCHEMA_DRIFT: (
-        "Run `tiering install`. If a column's type has changed incompatibly, see docs/reference/migrations.md."
+        "Run `tiering install`. If a column's type has changed incompatibly, see docs/reference/changes.md#migrations."
     ),
     FindingCode.STALE_MOVE: (
         "To resume the move, run the same kind of move again. If it does not resume, `tiering explain` shows why."

@@ -85,7 +85,7 @@ class ColumnLayout:
         if self.problems:
             hint = (
                 f"Run `tiering convert {self.dataset}` to apply the change to the moved rows. See "
-                "docs/reference/migrations.md."
+                "docs/reference/changes.md#migrations."
             )
             raise errors.IncompatibleColumns("follow columns of", self.dataset, "; ".join(self.problems), hint)
         return self.live

@@ -27,7 +27,7 @@ from tiering.stores.postgres.rows.children import hot_relation
 
 POLICY_REMEDY = (
     "Change the row-level security policy so that it reads only its own table's columns, or a table that is not "
-    "tiered. See docs/reference/live-views.md."
+    "tiered. See docs/reference/queries.md#the-live-views."
 )
 
 

@@ -193,7 +193,7 @@ def _describe_column(stores: Stores, dataset: Dataset, layout: ColumnLayout, nam
             "search",
             dataset.name,
             cause,
-            "To apply the type change to the moved rows, see docs/reference/migrations.md.",
+            "To apply the type change to the moved rows, see docs/reference/changes.md#migrations.",
         )
 
     owner = dataset.root if name in dataset.inherited else dataset

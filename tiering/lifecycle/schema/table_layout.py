@@ -382,7 +382,7 @@ def _decompressed_chunks(connection: Connection, dataset: Dataset) -> Iterator[O
         )
     if remedies or not hypertable.can_drop_chunks(connection, dataset.table):
         cause = f"compressed chunks of {dataset.table} move by rows, which takes many times their size in disk and WAL"
-        yield Obstacle(cause, " ".join([*remedies, "See docs/reference/timescaledb.md."]), is_blocking=False)
+        yield Obstacle(cause, " ".join([*remedies, "See docs/reference/tables.md#timescaledb."]), is_blocking=False)
 
 
 def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:

@@ -39,7 +39,7 @@ from tiering.stores.postgres.time_survey import SMALL_PAGES_MAX
 
 log = logging.getLogger(__name__)
 
-GUIDE = "See docs/reference/migrations.md."
+GUIDE = "See docs/reference/changes.md#migrations."
 
 
 @dataclass(frozen=True, slots=True)

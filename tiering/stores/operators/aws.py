@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 2.0
 STALL_SECONDS = 600.0
 _CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 2})
-_HINT = "For the required settings and permissions, see docs/reference/operators.md."
+_HINT = "For the required settings and permissions, see docs/reference/servers.md#operators-and-aws."
 _BUSY_CODES = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
 """The codes, all with HTTP status 400, of a resource that is busy with another change."""
 

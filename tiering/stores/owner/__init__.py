@@ -4,5 +4,5 @@ This keeps a copy of the database, such as a staging server, from damaging produ
 says which database is the owner. It is kept in the database, in each bucket and in MongoDB.
 
 Read `plan.py` (the claim and the rules), then `guard.py` (the check before every write) and `take_over.py`.
-`docs/internals/ownership.md` describes the possible situations.
+`docs/internals/architecture.md#ownership` describes the possible situations.
 """

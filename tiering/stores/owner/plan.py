@@ -31,7 +31,7 @@ SETTINGS = {
     WARM_MONGO: "TIERING_WARM_MONGO_URL",
 }
 
-GUIDE = "docs/reference/copies.md"
+GUIDE = "docs/reference/backups.md#staging-copies"
 RESTORE_RUNBOOK = "docs/runbooks/restore.md"
 _TAKE_OVER_HINT = "run `tiering take-over` to see what making this database the owner would change"
 _ADDRESSES_MAX = 32

@@ -16,8 +16,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, take_advisory_lock
 
 PUBLICATION_REMEDY = (
-    "List your own tables by name in the publication instead. "
-    "See docs/reference/existing-tables.md#logical-replication."
+    "List your own tables by name in the publication instead. See docs/reference/tables.md#logical-replication."
 )
 
 _PATH_NOTE = 'The ledger. `tiering install` removed "$user" from the search_path of the role tiering in this database.'

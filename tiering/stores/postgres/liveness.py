@@ -2,8 +2,8 @@
 
 TCP keepalives detect neither a frozen process nor a lost client behind a proxy. Tiering's sessions therefore have idle
 timeouts, and a background thread pings the sessions that are waiting for slow work elsewhere. No timeout interrupts a
-COPY that is waiting for its client, so each COPY has a `ServerWatchdog`. `docs/reference/footprint.md` lists the
-limits.
+COPY that is waiting for its client, so each COPY has a `ServerWatchdog`. The limits are listed in
+docs/reference/operation.md#locks-and-connections.
 """
 
 from __future__ import annotations

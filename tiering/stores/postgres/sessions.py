@@ -246,7 +246,7 @@ def refuse_if_stopped(name: str) -> None:
             "connect",
             name,
             "the run was stopped because it made no progress",
-            "Check that the servers respond, and run the command again. See docs/reference/timeouts.md.",
+            "Check that the servers respond, and run the command again. See docs/reference/operation.md#timeouts.",
         )
 
 

@@ -20,6 +20,7 @@ FIELDS = {
 
 
 def render() -> str:
+    """Return the text of the page, with its lists filled in."""
     return re.sub(r"(?s)(<!-- settings: (.+?) -->).*?(<!-- end -->)", _fill_list, PAGE.read_text(encoding="utf-8"))
 
 

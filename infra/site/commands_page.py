@@ -71,14 +71,17 @@ def walk(command: Any = None, path: str = "tiering") -> Iterator[tuple[str, Any]
 
 
 def is_runnable(command: Any) -> bool:
+    """Return whether a command does something itself, instead of only grouping other commands."""
     return not hasattr(command, "commands") or command.invoke_without_command
 
 
 def examples_of(command: Any) -> str:
+    """Return the examples in a command's help."""
     return textwrap.dedent(command.help.partition(EXAMPLES)[2])
 
 
 def render() -> str:
+    """Return the text of the page."""
     commands = dict(walk())
     uses = Counter(option for command in commands.values() for option in _options(command).values())
     common = [option for option, count in uses.items() if count >= COMMON_USES_MIN]
