@@ -9,8 +9,8 @@ from statistics import median
 
 from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
-from tests.faults.regions.pair import AlternatingRegions, Documents, Keys, Rows, Writer, open_pair
-from tests.faults.regions.switches import switch_once
+from tests.suites.faults.regions.pair import AlternatingRegions, Documents, Keys, Rows, Writer, open_pair
+from tests.suites.faults.regions.switches import switch_once
 from tests.support.setups.two_regions import POLICY
 from tiering.embedded.stack import SERVICES
 from tiering.model.regions import Step

@@ -35,7 +35,7 @@ from tiering.settings import Settings
 pytest_plugins = ["tests.support.durations", "tests.support.selection", "tests.support.skips"]
 _numbers = itertools.count(1)
 
-PREFECT_TESTS = ("tests/flows/", "tests/history/test_histories.py", "tests/twin/")
+PREFECT_TESTS = ("tests/flows/", "tests/suites/history/test_histories.py", "tests/suites/twin/")
 """They share one Prefect server, so they run in one worker, one after the other."""
 _PREFECT = pytest.StashKey[Any]()
 

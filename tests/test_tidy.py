@@ -183,10 +183,18 @@ EXCEPTIONS = {
         "tiering/stores/postgres/copy/parallel.py",
         "_read_pieces",
     ): "handed to the reading thread, which raises it",
-    ("swallows", "tests/faults/mover.py", "_be_child"): "told to the parent process, which judges it",
-    ("swallows", "tests/scale/campaign.py", "_check"): "the operation fails with the traceback, and the others run",
-    ("swallows", "tests/soak/campaign.py", "check"): "the check fails with the traceback, and the others still run",
-    ("swallows", "tests/matrix/__main__.py", "try_column"): "the cell is wrong, and has the traceback",
+    ("swallows", "tests/suites/faults/mover.py", "_be_child"): "told to the parent process, which judges it",
+    (
+        "swallows",
+        "tests/suites/scale/campaign.py",
+        "_check",
+    ): "the operation fails with the traceback, and the others run",
+    (
+        "swallows",
+        "tests/suites/soak/campaign.py",
+        "check",
+    ): "the check fails with the traceback, and the others still run",
+    ("swallows", "tests/suites/matrix/__main__.py", "try_column"): "the cell is wrong, and has the traceback",
 }
 
 

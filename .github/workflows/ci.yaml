@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # tests/upgrade runs earlier releases from the history
+          fetch-depth: 0 # tests/suites/upgrade runs earlier releases from the history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

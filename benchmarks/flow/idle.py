@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from benchmarks.rows import Group, Row, at_most
-from tests.faults.power_cuts import CrashableInstallation
+from tests.suites.faults.power_cuts import CrashableInstallation
 from tiering.embedded.progress import measure_work
 
 if TYPE_CHECKING:

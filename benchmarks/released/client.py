@@ -16,9 +16,9 @@ from benchmarks.released.client_calls import TIME
 from benchmarks.released.compare import LATEST, NOISE
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import PROJECT
+from tests.suites.upgrade.releases import check_out
 from tests.support.setups.access_client import one_redis
 from tests.support.setups.table_dataset import open_world
-from tests.upgrade.releases import check_out
 from tiering.lifecycle import install
 
 RELEASE = "554dd816"

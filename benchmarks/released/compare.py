@@ -21,7 +21,7 @@ from benchmarks.moves import bars, ordinary
 from benchmarks.moves.documents import BARS_FOR_EACH
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, higher, lower
 from benchmarks.world import PROJECT
-from tests.upgrade.releases import RELEASES, check_out
+from tests.suites.upgrade.releases import RELEASES, check_out
 
 RELEASE = "647879d"
 LATEST = os.environ.get("BENCH_RELEASE") or RELEASES[-1]

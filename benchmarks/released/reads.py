@@ -19,9 +19,9 @@ from benchmarks.moves import bars
 from benchmarks.released.compare import create_database, run_job
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import PROJECT
+from tests.suites.upgrade.releases import check_out
 from tests.support.setups.installation import NOW, Installation
 from tests.support.wait import wait_until
-from tests.upgrade.releases import check_out
 from tiering.embedded.ports import choose_port, is_port_open
 from tiering.embedded.progress import measure_work
 

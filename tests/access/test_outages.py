@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from tests.faults.access.kills import carry_out
-from tests.faults.access.writer import BEHIND
+from tests.suites.faults.access.kills import carry_out
+from tests.suites.faults.access.writer import BEHIND
 from tests.support.setups.access_client import (
     EASY,
     TODAY,
@@ -328,7 +328,7 @@ def test_no_server_at_all(settings: Settings) -> None:
 
 
 def test_kills_lose_or_duplicate_no_acknowledged_row() -> None:
-    """A sample of `python -m tests.faults.access.kills`."""
+    """A sample of `python -m tests.suites.faults.access.kills`."""
     seed = 7
     outcome = carry_out(3, seed)
     print(f"seed {seed}: {outcome}")

@@ -1,9 +1,9 @@
-"""A sample of `python -m tests.faults.access.web`, and its model."""
+"""A sample of `python -m tests.suites.faults.access.web`, and its model."""
 
 import pytest
 
-from tests.faults.access.web import PROBLEMS, carry_out
-from tests.faults.access.web_model import Register, Write
+from tests.suites.faults.access.web import PROBLEMS, carry_out
+from tests.suites.faults.access.web_model import Register, Write
 from tests.support.seeds import choose_seed
 
 

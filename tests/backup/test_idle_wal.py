@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import psycopg2
 import pytest
 
-from tests.runbooks.lost import new_directory
+from tests.suites.runbooks.lost import new_directory
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_backup import drop_spare_databases, open_world, query
 from tiering.backup.postgres.wal.idle import is_upload_deferred

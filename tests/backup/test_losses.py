@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.hints.following import printed_command
+from tests.suites.hints.following import printed_command
 from tests.support.setups.installation import Installation, days_ago
 from tiering.backup import BackupSteps, api
 from tiering.embedded import Stack

@@ -16,9 +16,9 @@ from bson import Timestamp
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-from tests.faults.recovery import mongo_pitr, mongo_rpo
-from tests.faults.recovery.mongo_load import Load, differences, state_of
-from tests.faults.recovery.mongo_pitr import Archiver
+from tests.suites.faults.recovery import mongo_pitr, mongo_rpo
+from tests.suites.faults.recovery.mongo_load import Load, differences, state_of
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.wait import wait_until
 from tiering import errors

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-from tests.faults.recovery.rot import flip_steps
-from tests.faults.recovery.rot_world import open_rot_world
+from tests.suites.faults.recovery.rot import flip_steps
+from tests.suites.faults.recovery.rot_world import open_rot_world
 from tiering.embedded import Stack
 
 SEED = 20261123

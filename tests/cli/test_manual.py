@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.releases import RELEASES
+from tests.suites.upgrade.releases import RELEASES
 from tiering.cli.commands import run
 from tiering.process.manual import CITATION, resolve_citations
 from tiering.process.moved_pages import MOVED_SECTIONS

@@ -7,7 +7,7 @@ import pytest
 from pymongo import MongoClient
 
 from tests.cli.new_project import AT, Project
-from tests.hints.following import printed_commands
+from tests.suites.hints.following import printed_commands
 from tests.support.commands import run_in_process
 from tests.support.setups.installation import Installation
 from tiering.cli.lifecycle.due_work import run_moves

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.runbooks.pages import Shell, follows
+from tests.suites.runbooks.pages import Shell, follows
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.terminal import answer_on_terminal

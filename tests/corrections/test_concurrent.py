@@ -8,7 +8,7 @@ from pymongo import MongoClient
 
 from tests.corrections.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, TODAY, WARM, NotesInstallation
 from tests.corrections.stopped_moves import stop_before_commit, stores_of
-from tests.history.kill import run_killed
+from tests.suites.history.kill import run_killed
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tiering.context import reuse_stores
 from tiering.corrections import api

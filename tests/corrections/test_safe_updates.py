@@ -7,8 +7,8 @@ import pytest
 from flows.update import update
 from tests.corrections.notes import DOCUMENTS, HOT, TODAY, WARM, time_of
 from tests.corrections.orders import HALVE, Orders, list_commands, list_options, saved_orders
-from tests.history.flow_calls import call_flow
 from tests.lifecycle.saved_stores import SavedStores
+from tests.suites.history.flow_calls import call_flow
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
 

@@ -6,10 +6,10 @@ from contextlib import closing
 import psycopg2
 import pytest
 
+from tests.suites.twin.tenants import TenantCollection, TenantFamily, TenantTable, time_of
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.wait import wait_until
-from tests.twin.tenants import TenantCollection, TenantFamily, TenantTable, time_of
 from tiering.context import open_current_stores
 from tiering.corrections.tenants.expire import expire_tenants
 

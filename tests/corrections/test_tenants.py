@@ -1,11 +1,11 @@
-"""Retention by tenant: its cost, its guards and its lookup. tests/twin/test_tenants.py draws whole histories."""
+"""Retention by tenant: its cost, its guards and its lookup. tests/suites/twin/test_tenants.py draws whole histories."""
 
 import pytest
 
 from tests.corrections.stopped_moves import stop_before_commit, stores_of
-from tests.hints.following import follow
+from tests.suites.hints.following import follow
+from tests.suites.twin.tenants import LOOKUP, POLICY, YOUNG_DAY, KeylessChild, TenantTable, time_of
 from tests.support.setups.few_datasets import without_mongo
-from tests.twin.tenants import LOOKUP, POLICY, YOUNG_DAY, KeylessChild, TenantTable, time_of
 from tiering.context import reuse_stores
 from tiering.corrections import api as corrections
 from tiering.corrections.condition import build_condition

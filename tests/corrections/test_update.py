@@ -1,4 +1,4 @@
-"""`tiering update` beside writers, moves, migrations, erasures and reconciliations. Kills are in tests/twin."""
+"""`tiering update` beside writers, moves, migrations, erasures and reconciliations. Kills are in tests/suites/twin."""
 
 import io
 import os

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from deployments.runs import read_runs
-from tests.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
+from tests.suites.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ import pytest
 
 from deployments.runtime import bringup
 from tests.cli.new_project import POLICY
-from tests.faults.power_cuts import CHOOSE_PORTS
 from tests.monitor.watched import watched_project
-from tests.runbooks.lost import new_directory
+from tests.suites.faults.power_cuts import CHOOSE_PORTS
+from tests.suites.runbooks.lost import new_directory
 from tests.support.wait import IDLE_SECONDS_MAX, run_program
 from tiering.config.prefect_api import PrefectServer
 from tiering.context.saved_policy import SavedPolicy

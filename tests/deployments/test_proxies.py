@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.power_cuts import TO_COLD, TO_WARM, CrashableInstallation
+from tests.suites.faults.power_cuts import TO_COLD, TO_WARM, CrashableInstallation
 from tests.support.commands import environment
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.wait import run_program

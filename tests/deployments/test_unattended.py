@@ -18,7 +18,7 @@ from deployments.external import BACKUP_WORKER, WORKER, worker_name
 from deployments.runs import read_runs, reconcile
 from deployments.runtime import bringup
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
-from tests.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
+from tests.suites.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
 from tests.support.servers.shared_prefect import add_run
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.wait import run_program

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
+from tests.suites.twin.subjects import SubjectTable
 from tests.support.setups.rented_postgres import RentedShop, rented_server
 from tests.support.setups.visits import ANN, NEW_DAY, OLD_DAY, Visits
-from tests.twin.subjects import SubjectTable
 from tiering.erasure import plan
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.erasure.sites import TABLES
-from tests.history.kill import run_killed
+from tests.suites.history.kill import run_killed
 from tests.support.seeds import choose_seed
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.personal_data import PERSON, fill, open_people

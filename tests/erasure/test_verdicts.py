@@ -6,9 +6,9 @@ import json
 import pytest
 from bson import Binary, DBRef, ObjectId
 
+from tests.suites.twin.subjects import COLD, OBJECT_IDS, UUIDS, WARM, SubjectCollection, SubjectTable
+from tests.suites.twin.tenants import YOUNG_DAY, time_of
 from tests.support.setups.few_datasets import without_mongo
-from tests.twin.subjects import COLD, OBJECT_IDS, UUIDS, WARM, SubjectCollection, SubjectTable
-from tests.twin.tenants import YOUNG_DAY, time_of
 from tiering.erasure.plan import UNTIL_QUERIED
 
 slow = pytest.mark.slow

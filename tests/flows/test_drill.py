@@ -21,8 +21,8 @@ from prefect.states import AwaitingRetry, Scheduled
 from redis import Redis
 
 from flows.drill import dr_drill, recover
-from tests.faults.recovery.drills import copied_bucket
 from tests.flows.drilled import open_small_platform, save_baseline
+from tests.suites.faults.recovery.drills import copied_bucket
 from tests.support.setups.access_client import one_redis
 from tests.support.setups.drill import DrillPlatform
 from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks

@@ -18,10 +18,10 @@ from typing import ClassVar
 import pytest
 
 from benchmarks.flow.runs import PrefectApiClient
-from tests.compose.engine import Engine
-from tests.compose.host import FIRST_MOVE, GUIDE, MAKE_ENV, Host
-from tests.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.infra.checkers import INFRA
+from tests.suites.compose.engine import Engine
+from tests.suites.compose.host import FIRST_MOVE, GUIDE, MAKE_ENV, Host
+from tests.suites.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.support.seeds import choose_seed
 from tests.support.servers.prefect_server import serve
 from tests.support.wait import wait_until

@@ -1,6 +1,6 @@
 """The stores of infra/compose.yaml as plain processes: first start, restart, backups, and an upgrade.
 
-tests/faults/flows/compose_day.py adds Prefect, the worker and the services.
+tests/suites/faults/flows/compose_day.py adds Prefect, the worker and the services.
 """
 
 import re

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.hints.following import CHILD, CHILD_ENTRY, PARTITIONS, TwinTable, follow, printed_command, remedies_of
+from tests.suites.hints.following import CHILD, CHILD_ENTRY, PARTITIONS, TwinTable, follow, printed_command, remedies_of
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
 from tiering.context import open_current_stores

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from flows.lifecycle import warm_to_cold
-from tests.history.flow_calls import call_flow
-from tests.runbooks.pages import Shell, follows
+from tests.suites.history.flow_calls import call_flow
+from tests.suites.runbooks.pages import Shell, follows
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import FAMILY, OrdersInstallation, write_suite
 from tiering import errors

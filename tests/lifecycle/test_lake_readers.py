@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.faults.tables.shapes import AUDIT, BARS
-from tests.matrix.cells import JOURNEYS, ROWS, insert_day
+from tests.suites.faults.tables.shapes import AUDIT, BARS
+from tests.suites.matrix.cells import JOURNEYS, ROWS, insert_day
 from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import open_world

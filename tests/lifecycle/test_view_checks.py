@@ -12,12 +12,12 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
+from tests.suites.upgrade.releases import check_out
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tests.support.tiered_bars import remarks, session
-from tests.upgrade.releases import check_out
 
 pytestmark = pytest.mark.slow
 

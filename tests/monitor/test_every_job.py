@@ -20,10 +20,10 @@ from pymongo import MongoClient
 
 import flows
 from deployments.runtime.services import NAMES
-from tests.deployed.cases import Case
-from tests.deployed.project import DeployedProject
-from tests.faults.power_cuts import UNFINISHED
 from tests.monitor.watched import AGE_NOTES, LONG_AGO_DAYS, age_policy, list_alerts, poll_for_hours, watched_project
+from tests.suites.deployed.cases import Case
+from tests.suites.deployed.project import DeployedProject
+from tests.suites.faults.power_cuts import UNFINISHED
 from tests.support.servers.prefect_server import API_ONLY, serve
 from tests.support.servers.receivers import http_receiver
 from tests.support.setups.installation import NOW, SHIPPED

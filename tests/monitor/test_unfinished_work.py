@@ -12,8 +12,8 @@ import pytest
 
 from tests.corrections.notes import COLD, DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
 from tests.corrections.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
-from tests.hints.following import follow, refusal_of
 from tests.lifecycle.saved_stores import SavedStores
+from tests.suites.hints.following import follow, refusal_of
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.wait import wait_until

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyiceberg.table import StaticTable
 
-from tests.hints.following import refusal_of
+from tests.suites.hints.following import refusal_of
 from tests.support.children import Child
 from tests.support.memory import run_in_bounded_memory
 from tests.support.seeds import choose_seed

@@ -14,7 +14,7 @@ import pytest
 from pydantic import SecretStr
 from pyiceberg.table import StaticTable
 
-from tests.hints.following import follow, printed_command, refusal_of
+from tests.suites.hints.following import follow, printed_command, refusal_of
 from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.directory_lake import ERASE, DirectoryInstallation, sweep_later
 from tests.support.setups.installation import NOW

@@ -5,7 +5,7 @@ import re
 import pytest
 import yaml
 
-from tests.hints.following import follow, printed_options, refusal_of
+from tests.suites.hints.following import follow, printed_options, refusal_of
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tiering.context import load_policies

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.hints.following import CHILD_ENTRY, TABLE, TwinTable
 from tests.onboarding.shops import keep_one_month, open_events, open_orders
+from tests.suites.hints.following import CHILD_ENTRY, TABLE, TwinTable
 from tests.support import undone
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW

@@ -36,7 +36,7 @@ def strategy(*stores):
 
 
 def test_a_released_policy_has_the_objectives_and_probes_of_the_shipped_one():
-    released, shipped = (PROJECT / name for name in ("tests/upgrade/policies.yaml", "deployments/policies.yaml"))
+    released, shipped = (PROJECT / name for name in ("tests/suites/upgrade/policies.yaml", "deployments/policies.yaml"))
     assert "query:" not in released.read_text()
     # A released policy need not have the dataset that this probe reads.
     without_index_bars = re.sub(r"- name: the newest index bar.*?(?=- name)", "", shipped.read_text(), flags=re.DOTALL)

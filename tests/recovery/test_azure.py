@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.recovery.own_policy import POLICY, ROWS, SERVICES, SUITE, OwnPolicyInstallation, fill, with_probes
-from tests.runbooks.lost import new_directory
-from tests.runbooks.pages import Shell
+from tests.suites.runbooks.lost import new_directory
+from tests.suites.runbooks.pages import Shell
 from tests.support.logins import make_logins_cheap
 from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until

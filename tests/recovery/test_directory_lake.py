@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.hints.following import printed_command
 from tests.recovery.own_policy import (
     POLICY,
     ROWS,
@@ -17,8 +16,9 @@ from tests.recovery.own_policy import (
     fill,
     with_probes,
 )
-from tests.runbooks.lost import new_directory
-from tests.runbooks.pages import Shell
+from tests.suites.hints.following import printed_command
+from tests.suites.runbooks.lost import new_directory
+from tests.suites.runbooks.pages import Shell
 from tests.support.logins import make_logins_cheap
 from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from pymongo import MongoClient
 
-from tests.faults.recovery.drill_defects import DEFECTS, Defect
-from tests.faults.recovery.drills import check_planted, run_planted
+from tests.suites.faults.recovery.drill_defects import DEFECTS, Defect
+from tests.suites.faults.recovery.drills import check_planted, run_planted
 from tests.support.logins import make_logins_cheap
 from tests.support.setups.drill import KEY, POLICIES, DrillPlatform, open_drill_world, run_drill
 from tests.support.setups.postgres_backup import drop_spare_databases
@@ -217,7 +217,7 @@ def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: 
 @pytest.mark.slow
 @pytest.mark.parametrize("tier", [2, 3])
 def test_a_released_policy_is_drilled_with_the_shipped_probes(world: DrillPlatform, tier: int) -> None:
-    released = parse_objectives((POLICIES.parents[1] / "tests/upgrade/policies.yaml").read_text(), "released")
+    released = parse_objectives((POLICIES.parents[1] / "tests/suites/upgrade/policies.yaml").read_text(), "released")
     kit = replace(world.kit(), objectives=released)
     report = run_drill(patient(kit), tier, Incident.COMPLETE_OUTAGE, seed=2, is_quick=True)
     assert report.passed, markdown_of(report)

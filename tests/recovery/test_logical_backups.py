@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.runbooks.pages import Shell, follows
+from tests.suites.runbooks.pages import Shell, follows
 from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import POLICY, RentedShop, rented_server, run_sql
 

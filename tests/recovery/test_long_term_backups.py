@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
-from tests.runbooks.lost import new_directory
+from tests.suites.runbooks.lost import new_directory
 from tests.support.setups.archived import archived
 from tests.support.setups.installation import Installation
 from tests.support.setups.postgres_backup import drop_spare_databases

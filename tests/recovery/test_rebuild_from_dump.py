@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.hints.following import printed_command, refusal_of
-from tests.runbooks.lost import new_directory
+from tests.suites.hints.following import printed_command, refusal_of
+from tests.suites.runbooks.lost import new_directory
 from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import RentedShop, rented_server
 from tiering.embedded.restored import FINISHED

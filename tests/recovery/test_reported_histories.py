@@ -9,10 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from tests.corrections.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, TODAY, WARM, NotesInstallation, unit_of
-from tests.history.kill import run_killed
-from tests.history.model import Key
-from tests.history.regional_world import RegionalEnvironment
-from tests.history.world import WEST, clock_on
 from tests.recovery.restored_notes import (
     ANNA,
     BERT,
@@ -28,6 +24,10 @@ from tests.recovery.restored_notes import (
     reconcile,
     start_from_the_bucket,
 )
+from tests.suites.history.kill import run_killed
+from tests.suites.history.model import Key
+from tests.suites.history.regional_world import RegionalEnvironment
+from tests.suites.history.world import WEST, clock_on
 from tests.support import undone
 from tests.support.setups.mistakes import BackedUpShop
 from tests.support.setups.shop import FAMILY

@@ -10,7 +10,6 @@ import pytest
 
 import tiering
 from tests.corrections.notes import COLD, HOT, OLDER, TABLE, TODAY, NotesInstallation, unit_of
-from tests.history.kill import run_killed
 from tests.recovery.restored_notes import (
     ANNA,
     BERT,
@@ -21,6 +20,7 @@ from tests.recovery.restored_notes import (
     reconcile,
     start_from_the_bucket,
 )
+from tests.suites.history.kill import run_killed
 from tests.support import undone
 from tiering.context import open_current_stores
 from tiering.lifecycle.integrity import advance_marks

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.faults.regions.cuts import CUT, PAUSE, open_campaign
-from tests.faults.regions.pair import execute
+from tests.suites.faults.regions.cuts import CUT, PAUSE, open_campaign
+from tests.suites.faults.regions.pair import execute
 from tests.support.setups.two_regions import LIFE, POLICY
 from tests.support.wait import wait_until
 from tiering.model.regions import Step

@@ -12,8 +12,8 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
-from tests.hints.following import printed_command, refusal_of
+from tests.suites.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
+from tests.suites.hints.following import printed_command, refusal_of
 from tests.support.logins import make_logins_cheap
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import Moto

@@ -16,8 +16,8 @@ from redis.backoff import NoBackoff
 from redis.exceptions import TimeoutError as RedisTimeout
 from redis.retry import Retry
 
-from tests.faults.recovery.region_defects import DEFECTS_BY_DRILL, DRILL_LIFE, guarded
-from tests.faults.regions.pair import Documents, Keys, Rows, Writer
+from tests.suites.faults.recovery.region_defects import DEFECTS_BY_DRILL, DRILL_LIFE, guarded
+from tests.suites.faults.regions.pair import Documents, Keys, Rows, Writer
 from tests.support.setups.installation import Installation
 from tests.support.setups.two_regions import EAST, LIFE, POLICY, STORES, WEST, TwoRegions, open_regions
 from tests.support.wait import wait_until

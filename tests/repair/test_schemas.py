@@ -1,4 +1,7 @@
-"""Repairs of schemas with triggers, cycles and reused keys. tests/twin/test_repair_schemas.py draws such schemas."""
+"""Repairs of schemas with triggers, cycles and reused keys.
+
+tests/suites/twin/test_repair_schemas.py draws such schemas.
+"""
 
 import subprocess
 import sys
@@ -7,11 +10,11 @@ from datetime import timedelta
 
 import pytest
 
-from tests.hints.following import printed_options
+from tests.suites.hints.following import printed_options
+from tests.suites.twin.mistakes import SUM
 from tests.support.setups.installation import NOW
 from tests.support.setups.plain_schemas import open_applications, trigger
 from tests.support.wait import wait_until
-from tests.twin.mistakes import SUM
 from tiering.policy.inventory import SKIP_TRIGGER
 
 pytestmark = pytest.mark.slow

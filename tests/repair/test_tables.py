@@ -1,4 +1,7 @@
-"""Repairs of tables from logical backups. tests/twin/test_repair.py has PITR, drawn histories and collections."""
+"""Repairs of tables from logical backups.
+
+tests/suites/twin/test_repair.py has PITR, drawn histories and collections.
+"""
 
 import signal
 import subprocess

@@ -24,7 +24,20 @@ RECENT_COMMITS = 50
 QUICK_FILE = "tests/quick.txt"
 UNRECORDED_SECONDS = 40.0
 """The cost of a file that has no record yet: about the mean of those that have one."""
-LAYERS = {"tiering", "tests", "support", "plan", "stores", "api", "tasks", "flows", "deployments", "cli", "__init__"}
+LAYERS = {
+    "tiering",
+    "tests",
+    "suites",
+    "support",
+    "plan",
+    "stores",
+    "api",
+    "tasks",
+    "flows",
+    "deployments",
+    "cli",
+    "__init__",
+}
 """Parts of a path that name no feature."""
 SHARED_INPUTS = {"constraints.txt", "pyproject.toml", "deployments/policies.yaml", "tests/conftest.py"}
 """A change of these can affect any test."""

@@ -6,7 +6,7 @@ from uuid import UUID
 
 EPOCH_MILLIS = 1_420_070_400_123
 SHIFT = 20
-"""With the usual 22 bits, the IDs would end before the young day of tests/twin."""
+"""With the usual 22 bits, the IDs would end before the young day of tests/suites/twin."""
 
 KEY_TYPES = {"uuid7": "uuid", "ulid": "text", "ulid_lowercase": "text", "snowflake": "bigint"}
 _TO_CROCKFORD = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ")

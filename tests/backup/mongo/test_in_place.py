@@ -18,8 +18,8 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.backup.mongo.orders import MONGODB, now
-from tests.faults.recovery.mongo_ddl import after_recovery, empty_server, mark_time, read_server
-from tests.faults.recovery.mongo_pitr import Archiver
+from tests.suites.faults.recovery.mongo_ddl import after_recovery, empty_server, mark_time, read_server
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.commands import environment
 from tests.support.seeds import choose_seed
 from tests.support.servers.failpoint_mongo import FAILING_INDEX, failing_index_build, failpoint_mongo
@@ -365,4 +365,6 @@ def test_plan_refuses_such_an_entry_in_the_archive_of_an_earlier_release(site):
 @slow
 def test_random_faults_during_recoveries_in_place_pass_every_check(tmp_path):
     arguments = ["--recoveries", "4", "--seed", str(choose_seed()), "--out", tmp_path / "faults.json"]
-    subprocess.run([sys.executable, "-m", "tests.faults.recovery.mongo_in_place", *arguments], check=True, timeout=600)
+    subprocess.run(
+        [sys.executable, "-m", "tests.suites.faults.recovery.mongo_in_place", *arguments], check=True, timeout=600
+    )

@@ -11,7 +11,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.backup.mongo.orders import MONGODB, ORDERS, copy, now, write, write_archived
-from tests.faults.recovery.mongo_pitr import Archiver
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.mongo_databases import drop_user_databases
 from tests.support.setups.flow_runs import environment
 from tests.support.wait import wait_until

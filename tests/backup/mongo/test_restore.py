@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.backup.mongo.changes import CHANGES, contents
-from tests.faults.recovery.mongo_pitr import Archiver
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.mongo_databases import drop_user_databases
 from tests.support.wait import wait_until
 from tiering import errors

@@ -9,7 +9,7 @@ import pytest
 
 from tests.backup.mongo.orders import ORDERS, now, write, write_archived
 from tests.backup.mongo.orders import copy as copy_collections
-from tests.faults.recovery.mongo_pitr import Archiver
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.mongo_databases import drop_user_databases
 from tests.support.wait import wait_until
 from tiering import errors

@@ -10,8 +10,8 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from deployments.runtime.services import make_service
-from tests.faults.power_cuts import POLICY, TABLE
 from tests.recovery.sites import drill_latest
+from tests.suites.faults.power_cuts import POLICY, TABLE
 from tests.support.servers.http_proxy import http_proxy
 from tests.support.setups.archived import archived
 from tests.support.setups.postgres_backup import drop_spare_databases

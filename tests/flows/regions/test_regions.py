@@ -16,8 +16,8 @@ from prefect.settings import PREFECT_API_URL, temporary_settings
 from deployments.runtime.events import emit_alert_events
 from flows.regions import ONE_REGION_MESSAGE, failback, failover, region_drill, replication
 from tasks.approval import APPROVAL_ATTEMPTS
-from tests.faults.recovery.region_defects import guarded
 from tests.flows.late_approval import approve_late
+from tests.suites.faults.recovery.region_defects import guarded
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.setups.flow_runs import answered, artifact, environment, upstream_tasks
 from tests.support.setups.two_regions import open_regions

@@ -10,7 +10,7 @@ import pytest
 from prefect import flow
 
 from tasks.public import load_file
-from tests.hints.following import printed_command
+from tests.suites.hints.following import printed_command
 from tests.support.servers.prefect_server import as_client
 from tests.support.setups.few_datasets import FewDatasets
 from tiering.context import reuse_stores

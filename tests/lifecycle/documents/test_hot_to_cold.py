@@ -10,12 +10,12 @@ from datetime import timedelta
 import bson
 import pytest
 
+from tests.suites.upgrade.releases import check_out
 from tests.support.setups.document_dataset import open_news, raw
 from tests.support.setups.installation import NOW as SITE_NOW
 from tests.support.setups.orders import OLD_DAY, OrdersInstallation, make_order
 from tests.support.setups.table_dataset import NOW, days_ago
 from tests.support.wait import run_program
-from tests.upgrade.releases import check_out
 from tiering import errors
 from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle

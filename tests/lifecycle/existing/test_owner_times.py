@@ -1,6 +1,6 @@
 """In a database in Shanghai with day-first dates, SQL and constraints mean what they do in psql.
 
-tests/twin/local_times.py draws queries, deletes, updates and conversions. This has the other commands.
+tests/suites/twin/local_times.py draws queries, deletes, updates and conversions. This has the other commands.
 """
 
 import asyncio
@@ -15,11 +15,11 @@ from types import SimpleNamespace
 import pytest
 from pymongo import MongoClient
 
-from tests.history.kill import run_killed
+from tests.suites.history.kill import run_killed
+from tests.suites.upgrade.releases import check_out
 from tests.support.setups.access_client import EASY
 from tests.support.setups.installation import NOW
 from tests.support.setups.mistakes import BACKUPS, BackedUpShop
-from tests.upgrade.releases import check_out
 from tiering.access import open_access
 
 slow = pytest.mark.slow

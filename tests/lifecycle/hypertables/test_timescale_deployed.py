@@ -10,9 +10,9 @@ import psutil
 import psycopg2
 import pytest
 
-from tests.deployed.cases import Case
-from tests.deployed.project import deployed
 from tests.lifecycle.hypertables.bars import POLICY
+from tests.suites.deployed.cases import Case
+from tests.suites.deployed.project import deployed
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.installation import NOW
 

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 from pymongo import MongoClient
 
-from tests.history.kill import count_changes, run_killed
 from tests.lifecycle.hypertables.bars import Bars
+from tests.suites.history.kill import count_changes, run_killed
+from tests.suites.upgrade.releases import check_out
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW
 from tests.support.wait import run_program
-from tests.upgrade.releases import check_out
 
 pytestmark = pytest.mark.slow
 

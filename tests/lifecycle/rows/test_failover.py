@@ -8,7 +8,7 @@ from pydantic import SecretStr
 
 from flows.lifecycle import hot_to_warm
 from flows.reconcile import reconcile
-from tests.history.flow_calls import call_flow
+from tests.suites.history.flow_calls import call_flow
 from tests.support.setups.installation import NOW
 from tests.support.setups.postgres_cluster import postgres_cluster
 from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD

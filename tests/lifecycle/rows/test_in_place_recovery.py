@@ -7,8 +7,8 @@ import shutil
 import pytest
 from pydantic import SecretStr
 
-from tests.deployed.cases import Case
-from tests.deployed.project import deployed
+from tests.suites.deployed.cases import Case
+from tests.suites.deployed.project import deployed
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.archived import archived
 from tests.support.setups.in_place import ANY_SIZE, MORE_EVENTS, NO_WARM_TIER, count_exports, saved_files

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.hints.following import remedies_of
+from tests.suites.hints.following import remedies_of
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD
 

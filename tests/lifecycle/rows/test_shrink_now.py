@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.hints.following import printed_command
+from tests.suites.hints.following import printed_command
 from tests.support.damage import LAKE_BACKUPS
 from tests.support.setups.in_place import NO_WARM_TIER
 from tests.support.setups.installation import NOW

@@ -12,7 +12,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.faults.rows import OUT, merge
+from tests.suites.faults.rows import OUT, merge
 from tiering.model.scaling import Action, Sample, ScalingPolicy, ScalingState
 from tiering.scaling.plan.decide import MINUTE, decide_scaling
 

@@ -14,10 +14,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.runbooks.lost import new_directory
-from tests.runbooks.pages import Shell
 from tests.stores.objects.contract_objects import fetched, put
 from tests.stores.objects.tutorial import LAKE_BACKUPS, Tutorial, under
+from tests.suites.runbooks.lost import new_directory
+from tests.suites.runbooks.pages import Shell
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup import api

@@ -13,9 +13,9 @@ import pytest
 import yaml
 from pydantic import SecretStr
 
-from tests.faults.regions.pair import execute
 from tests.infra.checkers import INFRA
 from tests.stores.operators.apiserver import APISERVER, NAMESPACE, open_apiserver
+from tests.suites.faults.regions.pair import execute
 from tests.support.servers.etcd import ETCD
 from tests.support.wait import wait_until
 from tiering import errors

@@ -11,7 +11,7 @@ import psycopg2
 import pytest
 from psycopg2.extensions import parse_dsn
 
-from tests.hints.following import follow, remedies_of
+from tests.suites.hints.following import follow, remedies_of
 from tests.support.people import contents
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.archived import ROOT, archived, clone

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
+from tests.suites.upgrade.releases import check_out
 from tests.support.commands import environment
 from tests.support.move_units import cool
 from tests.support.setups.platform_database import LATE, PlatformDatabase, identity
 from tests.tradingagents.adoption.sample_database import source as source
-from tests.upgrade.releases import check_out
 from tiering.cli.commands import run
 from tiering.context import open_current_stores
 from tiering.query.api import query

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from tests.hints.following import printed_commands, refusal_of
+from tests.suites.hints.following import printed_commands, refusal_of
 from tests.support.setups.adoption import Adoption, assert_migrated, quiet
 from tests.support.setups.installation import Installation
 from tests.support.setups.platform_database import LATE

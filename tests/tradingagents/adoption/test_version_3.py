@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from bson import ObjectId
 
+from tests.suites.upgrade.releases import PROJECT, check_out
 from tests.support.commands import environment
 from tests.support.seeds import choose_seed
 from tests.support.servers.standalone_mongo import standalone_mongo
@@ -33,7 +34,6 @@ from tests.support.setups.platform_3 import (
     task,
     version_3_samples,
 )
-from tests.upgrade.releases import PROJECT, check_out
 from tiering.tradingagents.originals.store import Originals
 
 pytestmark = pytest.mark.slow

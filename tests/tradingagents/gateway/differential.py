@@ -19,7 +19,7 @@ from pathlib import Path
 import bson
 from pymongo.errors import ConnectionFailure, OperationFailure
 
-from tests.faults.rows import OUT, merge
+from tests.suites.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.move_units import cool
 from tests.support.seeds import choose_seed

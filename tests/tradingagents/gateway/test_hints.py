@@ -4,7 +4,7 @@ import bson
 import pytest
 from pymongo.errors import OperationFailure
 
-from tests.hints.following import follow, refusal_of
+from tests.suites.hints.following import follow, refusal_of
 from tests.support.setups.gateway import APP, BARS, NOW, contents
 from tests.tradingagents.gateway.bars import ALL, OLD, ONE, OWN_STORES, SHARE
 from tests.tradingagents.gateway.incidents import DatabaseDump

@@ -13,7 +13,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
-from tests.hints.following import follow, printed_command, refusal_of
+from tests.suites.hints.following import follow, printed_command, refusal_of
 from tests.support.move_units import cool
 from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents, quiet
 from tests.support.setups.installation import Installation

@@ -1,1 +1,0 @@
-"""Check that the tests notice the removal of each guard. See `python -m tests.guards --help`."""
