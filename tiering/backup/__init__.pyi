@@ -41,6 +41,8 @@ from .losses import list_open_losses as list_open_losses
 from .migration import back_up_migrated as back_up_migrated
 from .mongo.backups import find_empty_mongo_sources as find_empty_mongo_sources
 from .mongo.oplog import stream_oplog as stream_oplog
+from .mongo.promotions import plan_fork as plan_fork
+from .mongo.promotions import start_timeline as start_timeline
 from .mongo.restore import contiguous_end as contiguous_end
 from .mongo.service import OplogArchiveService as OplogArchiveService
 from .mongo.take import take_mongo_backup as take_mongo_backup

@@ -18,6 +18,8 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import replacement, standalone
 from tiering.backup.mongo.dump import verify_collection, verify_dump_oplog
+from tiering.backup.mongo.mixed import MIXED, find_mixture
+from tiering.backup.mongo.promotions import backups_on, inherited_ends, ranges_on, read_promotions
 from tiering.backup.mongo.ranges import merge_horizon
 from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous_end, plan_restore, restore_server
 from tiering.backup.mongo.standalone import is_standalone
@@ -105,7 +107,7 @@ class MongoBackups(StoreBackups):
             self.scratch_server(self.scratch_dir) as url,
         ):
             with _unsupported_on_other_version(backup, url):
-                reach = contiguous_end(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
+                reach = self._reach(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
                 result = restore_server(
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, is_scratch=True, progress=progress,
@@ -247,20 +249,32 @@ class MongoBackups(StoreBackups):
         for span in self.catalogue.logs(self.store, self.source):
             logs[span.incarnation].append(span)
 
+        promotions = read_promotions(self.catalogue, self.source)
+        bases = {}
+        for name in {backup.incarnation for backup in backups} | (promotions.keys() & logs.keys()):
+            inherited = inherited_ends(promotions, name)
+            usable = backups_on(backups, name, inherited)
+            own_count = sum(backup.incarnation == name for backup in usable)
+            bases[name] = usable[-own_count - 1 :]
+            if inherited:
+                logs[name] = ranges_on(self.catalogue, self.source, name, inherited)
+
         # Where the oplog does not connect two backups, no time from the gap to the newer backup is recoverable.
         holes = list(timelines.unrecoverable_intervals())
-        for name in {backup.incarnation for backup in backups}:
-            for older, newer in pairwise(backup for backup in backups if backup.incarnation == name):
-                if (reach := contiguous_end(older, logs[name])) <= OplogPosition.parse(newer.ends):
-                    last_ranges = [span for span in logs[name] if OplogPosition.parse(span.ends) == reach]
-                    holes.append((self._latest_time(older, last_ranges), consistent_at(newer)))
+        for name, usable in bases.items():
+            if name in promotions and usable and usable[0].incarnation == name:
+                holes.append((promotions[name].forked_at, consistent_at(usable[0])))
+            for older, newer in pairwise(usable):
+                if (reach := self._reach(older, logs[name])) <= OplogPosition.parse(newer.ends):
+                    holes.append((self._latest_time(older, _ranges_before(logs[name], reach)), consistent_at(newer)))
 
         current = timelines.current
-        on_timeline = [backup for backup in backups if current is None or backup.incarnation == current.name]
+        on_timeline = bases.get(current.name, []) if current else backups
         newest = (on_timeline or backups)[-1]
-        reach = contiguous_end(newest, logs[newest.incarnation])
-        reachable = [span for span in logs[newest.incarnation] if OplogPosition.parse(span.ends) <= reach]
-        has_gap = len(reachable) < len(logs[newest.incarnation])
+        newest_logs = logs[current.name if current and on_timeline else newest.incarnation]
+        reach = self._reach(newest, newest_logs)
+        reachable = _ranges_before(newest_logs, reach)
+        has_gap = len(reachable) < len(newest_logs)
         return Window(
             self.store,
             self.source,
@@ -271,6 +285,11 @@ class MongoBackups(StoreBackups):
             abandoned=timelines.abandoned_intervals(current) if on_timeline else ((EARLIEST, NEVER),),
             timelines=str(timelines) if len(timelines.all) > 1 else "",
         )
+
+    def _reach(self, backup: Backup, ranges: Sequence[LogRange]) -> OplogPosition:
+        """Return the first oplog position that cannot be restored from a backup and these ranges."""
+        reach = contiguous_end(backup, ranges)
+        return min(reach, find_mixture(self.catalogue, ranges, OplogPosition.parse(backup.ends)) or reach)
 
     def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
         """Return the latest time that is recoverable from a backup and these oplog ranges."""
@@ -302,7 +321,10 @@ class MongoBackups(StoreBackups):
             if not on_timeline:
                 return [f"a new full backup is needed: timeline {self.timeline} has no backup"]
             newest = on_timeline[-1]
-        return _describe_first_gap(newest, self.catalogue.covered_ranges(self.store, self.source, newest.incarnation))
+        ranges = self.catalogue.logs(self.store, self.source, newest.incarnation)
+        if mixed_at := find_mixture(self.catalogue, ranges, OplogPosition.parse(newest.ends)):
+            return [f"a new full backup is needed: {MIXED} from {mixed_at} on"]
+        return _describe_first_gap(newest, ranges)
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
@@ -333,6 +355,10 @@ def abort_restore(url: SecretStr, now: datetime) -> str:
     """
     with MongoServer(url, "destination MongoDB") as server:
         return replacement.describe_ended_restore(end_interrupted_restore(server, now))
+
+
+def _ranges_before(ranges: Sequence[LogRange], position: OplogPosition) -> list[LogRange]:
+    return [span for span in ranges if OplogPosition.parse(span.ends) <= position]
 
 
 def _describe_first_gap(backup: Backup, logs: Sequence[LogRange]) -> list[str]:

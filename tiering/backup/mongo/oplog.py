@@ -2,7 +2,7 @@
 
 Majority-committed entries are uploaded within a second or two. Each uploaded object covers a half-open range of oplog
 positions, `[begins, ends)`, and the ranges are contiguous. Object names include the ID of the server's oplog history
-(its incarnation), which changes with every restore, so a restored server never overwrites an earlier archive.
+(its incarnation), which changes with every restore and forced failover, so two histories never share an archive.
 
 When archiving resumes, the last archived entry must still be in the server's oplog, byte for byte. Otherwise the oplog
 has rolled over or been replaced. The gap is then reported, archiving continues after the gap, and the caller has to
@@ -23,6 +23,8 @@ from itertools import pairwise, takewhile
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.mixed import find_mixture
+from tiering.backup.mongo.promotions import Promotion, backups_on, record_promotion
 from tiering.backup.mongo.ranges import MERGE_SECONDS, merge_horizon, read_range
 from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
@@ -34,7 +36,7 @@ from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
 from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
-from tiering.model.backup import UPLOAD_SECONDS, LogRange, StoreName
+from tiering.model.backup import UPLOAD_SECONDS, Backup, LogRange, StoreName
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.oplog_readers import ARCHIVER_COLLECTION, record_archiver_position
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
@@ -153,12 +155,15 @@ def stream_oplog(
 def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
     """Return whether a new full backup is needed, because the newly archived oplog cannot be restored otherwise.
 
-    This is the case if no usable backup is followed by gap-free oplog up to the position in `progress`.
+    This is the case if no usable backup is followed by gap-free oplog of one history up to the position in `progress`.
     """
     backups = catalogue.backups(StoreName.MONGODB, progress.source)
     logs = catalogue.covered_ranges(StoreName.MONGODB, progress.source, progress.incarnation)
     on_timeline = [backup for backup in reversed(backups) if backup.incarnation == progress.incarnation]
-    return not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline)
+    if not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline):
+        return True
+    ranges = catalogue.logs(StoreName.MONGODB, progress.source, progress.incarnation)
+    return find_mixture(catalogue, ranges, OplogPosition.parse(on_timeline[0].ends)) is not None
 
 
 def merge_small_ranges(
@@ -247,8 +252,9 @@ class _OplogArchiver:
             TransientError: The server or the bucket is unavailable, or the server is being restored. The caller should
                 reconnect.
         """
-        incarnation = ensure_incarnation(self.catalogue, self.server, self.source, self.clock()).name
-        archive_end = self._find_resume_point(incarnation)
+        history = ensure_incarnation(self.catalogue, self.server, self.source, self.clock())
+        incarnation = history.name
+        archive_end = self._find_resume_point(incarnation, record_promotion(self.catalogue, self.source, history))
         ends = self.server.committed_position()
         if archive_end is not None and ends < archive_end.at:
             # A new primary may have the last archived entry without knowing yet that it is majority-committed. The
@@ -317,16 +323,16 @@ class _OplogArchiver:
             self.stored = 0
             self.merged_at = time.monotonic()
 
-    def _find_resume_point(self, incarnation: str) -> _ArchiveEnd | None:
+    def _find_resume_point(self, incarnation: str, promotion: Promotion | None) -> _ArchiveEnd | None:
         """Find the oplog position at which archiving should resume, or None if there is nothing to continue.
 
         This is the end of the archive for the oplog history `incarnation`. Without an archive, it is the end of that
-        history's newest backup.
+        history's newest backup, unless the history continues another one through a `promotion`.
         """
         ranges = self.catalogue.iter_logs(StoreName.MONGODB, self.source, incarnation)
         newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends), default=None)
         if newest is None:
-            return self._find_backup_end(incarnation)
+            return (self._find_parent_end(promotion) if promotion else None) or self._find_backup_end(incarnation)
         try:
             entries = merge_entries([read_range(self.catalogue, newest)])
         except KeyMissing:
@@ -346,6 +352,20 @@ class _OplogArchiver:
             return backup_end
         return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
 
+    def _find_parent_end(self, promotion: Promotion) -> _ArchiveEnd | None:
+        """Find the last archived entry that a timeline shares with its parent."""
+        ranges = self.catalogue.iter_logs(StoreName.MONGODB, self.source, promotion.parent)
+        shared = (span for span in ranges if OplogPosition.parse(span.begins) <= promotion.position)
+        newest = max(shared, key=lambda span: OplogPosition.parse(span.ends), default=None)
+        with suppress(KeyMissing):
+            entries = merge_entries([read_range(self.catalogue, newest)]) if newest else []
+            if entries := [entry for entry in entries if entry[0] <= promotion.position]:
+                at = entries[-1][0]
+                return _ArchiveEnd(at, at.following, [raw for position, raw in entries if position == at])
+        backups = self.catalogue.backups(StoreName.MONGODB, self.source)
+        usable = backups_on(backups, "", {promotion.parent: promotion.position})
+        return self._read_backup_end(usable[-1]) if usable else None
+
     def _oplog_contains(self, archive_end: _ArchiveEnd) -> bool:
         """Return whether the server's oplog still contains the last archived entries, unchanged."""
         self.server.await_majority()
@@ -357,9 +377,12 @@ class _OplogArchiver:
         usable = [backup for backup in backups if backup.incarnation == incarnation]
         if not usable or (after is not None and OplogPosition.parse(usable[-1].ends) <= after):
             return None
-        ends = OplogPosition.parse(usable[-1].ends)
+        return self._read_backup_end(usable[-1])
+
+    def _read_backup_end(self, backup: Backup) -> _ArchiveEnd:
+        ends = OplogPosition.parse(backup.ends)
         last: list[RawEntry] = []
-        for part in read_dump_oplog(self.catalogue.vault, usable[-1]):
+        for part in read_dump_oplog(self.catalogue.vault, backup):
             last = [entry for entry in (*last, *part) if entry[0] == part[-1][0]]
         return _ArchiveEnd(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
 
@@ -414,8 +437,8 @@ class _OplogArchiver:
                 replayable.append((position, raw))
         ends = self._put_range(incarnation, ends, replayable)
         if len(own_entries) < len(entries):
-            hint = "Wait for the restore to finish. Archiving then resumes automatically."
-            raise StoreUnavailable("archive", self.source, "the server is being restored", hint)
+            hint = "Archiving resumes automatically when that has finished."
+            raise StoreUnavailable("archive", self.source, "the server is being restored or has failed over", hint)
         return ends
 
     def _is_other_history(self, raw: bytes, incarnation: str) -> bool:

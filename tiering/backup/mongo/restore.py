@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import uuid4
 
@@ -22,6 +22,8 @@ from tiering.backup.hints import DAMAGED_BACKUP_HINT, DAMAGED_OPLOG_HINT
 from tiering.backup.interface import LATEST
 from tiering.backup.mongo import replacement
 from tiering.backup.mongo.dump import read_collection, verify_collection, verify_dump_oplog
+from tiering.backup.mongo.mixed import MIXED, first_difference
+from tiering.backup.mongo.promotions import backups_on, inherited_ends, ranges_on, read_promotions
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, find_lost_predecessor, time_series_of
@@ -99,12 +101,14 @@ class MongoRestorePlan:
         ranges: The archived oplog ranges to replay after loading the backup.
         until: The position of the last oplog entry to replay.
         until_at: When that entry was written.
+        inherited: If the restore passes through failovers, the last position to replay of each earlier timeline.
     """
 
     backup: Backup
     ranges: tuple[LogRange, ...]
     until: OplogPosition
     until_at: datetime
+    inherited: Mapping[str, OplogPosition] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +255,8 @@ def _next_incarnation(
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
         is_side_copy = incarnation.name not in {AWAITS_RESTORE, *(backup.incarnation for backup in backups)}
     fork = {"parent": plan.backup.incarnation, "position": str(plan.until), "at": plan.until_at.isoformat()}
+    if plan.ranges and plan.ranges[-1].incarnation != plan.backup.incarnation:
+        fork |= {"parent": plan.ranges[-1].incarnation, "ancestors": plan.backup.incarnation}
     return OplogHistoryId(uuid4().hex[:16], is_side_copy=is_side_copy, fork=fork)
 
 
@@ -271,7 +277,7 @@ def plan_restore(
         Unsupported: an entry before the target cannot be replayed. Only archives of 0.3.0 and earlier have one.
         CorruptCopy: an object is damaged.
     """
-    backup = _choose_backup(catalogue, target, source, backup_id, timeline)
+    backup, timeline = _choose_backup(catalogue, target, source, backup_id, timeline)
     if is_standalone(backup):
         # A standalone server has no identity, so it is backed up even after its volume was lost.
         if target == OplogTarget() and not backup_id and (complete := find_lost_predecessor(catalogue, backup)):
@@ -291,25 +297,29 @@ def plan_restore(
             )
         target = OplogTarget()
 
-    ranges, reach = _contiguous_ranges(backup, _logs_of(catalogue, backup), target)
+    inherited = {} if timeline == backup.incarnation else inherited_ends(read_promotions(catalogue, source), timeline)
+    ranges, reach = _contiguous_ranges(backup, ranges_on(catalogue, backup.source, timeline, inherited), target)
     with ThreadPoolExecutor(4, "verify") as pool:
         for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects if reads_dump else ()):
             progress(size_bytes, "verify")
-    until, until_at = _find_stop_position(catalogue, backup, ranges, reach, target, progress)
+    longest = MongoRestorePlan(backup, tuple(ranges), target.position or reach, consistent_at(backup), inherited)
+    until, until_at = _find_stop_position(catalogue, longest, target, progress)
     needed_ranges = tuple(span for span in ranges if OplogPosition.parse(span.begins) <= until)
-    return MongoRestorePlan(backup, needed_ranges, until, until_at)
+    return MongoRestorePlan(backup, needed_ranges, until, until_at, inherited)
 
 
 def _choose_backup(
     catalogue: Catalogue, target: OplogTarget, source: str, backup_id: str | None, timeline: str
-) -> Backup:
+) -> tuple[Backup, str]:
+    """Return the backup to load, and the timeline to follow from there."""
+    promotions = read_promotions(catalogue, source)
     if backup_id is not None:
         backup = catalogue.entry(backup_id).backup
         if not _ends_before_target(backup, target):
             raise _unreachable_error(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
-        if timeline not in ("", backup.incarnation):
+        if timeline and not backups_on([backup], timeline, inherited_ends(promotions, timeline)):
             raise _unreachable_error(target, source, f"backup {backup_id} is on timeline {backup.incarnation}")
-        return backup
+        return backup, timeline or backup.incarnation
 
     entries = catalogue.entries(StoreName.MONGODB, source)
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
@@ -332,9 +342,17 @@ def _choose_backup(
         if len({backup.incarnation for backup in reaching}) > 1:
             raise timelines.ambiguity_error(target, "more than one timeline has this position")
         candidates = reaching or candidates or earlier
+        # The position may be on a timeline that a failover has started, and precede that timeline's first backup.
+        for name in () if reaching else sorted(promotions, key=lambda name: promotions[name].position, reverse=True):
+            on_timeline = backups_on(earlier, name, inherited_ends(promotions, name))
+            if on_timeline and promotions[name].position < target.position:
+                candidates = on_timeline
+                timeline = name
+                break
     else:
         chosen = timelines.choose(target.time, timeline)
-        if not (candidates := [backup for backup in earlier if backup.incarnation == chosen.name]):
+        timeline = chosen.name
+        if not (candidates := backups_on(earlier, timeline, inherited_ends(promotions, timeline))):
             cause = (
                 f"the server has started another history, timeline {chosen.name}, which has no backup from before the "
                 "target"
@@ -342,7 +360,8 @@ def _choose_backup(
             raise _unreachable_error(
                 target, source, f"{cause}: {timelines}", "Take a full backup, or choose another target."
             )
-    return max(candidates, key=lambda backup: OplogPosition.parse(backup.ends))
+    backup = max(candidates, key=lambda backup: OplogPosition.parse(backup.ends))
+    return backup, timeline or backup.incarnation
 
 
 def _logs_of(catalogue: Catalogue, backup: Backup) -> list[LogRange]:
@@ -394,18 +413,14 @@ def _contiguous_ranges(
 
 
 def _find_stop_position(
-    catalogue: Catalogue,
-    backup: Backup,
-    ranges: list[LogRange],
-    reach: OplogPosition,
-    target: OplogTarget,
-    progress: Progress,
+    catalogue: Catalogue, longest: MongoRestorePlan, target: OplogTarget, progress: Progress
 ) -> tuple[OplogPosition, datetime]:
     """Scan the archived oplog for the last entry that a restore to `target` replays; return its position and time."""
+    backup = longest.backup
     last = OplogPosition.parse(backup.ends)
     last_raw = b""
     ended_at = consistent_at(backup)
-    for entries in read_oplog(catalogue, MongoRestorePlan(backup, tuple(ranges), target.position or reach, ended_at)):
+    for entries in read_oplog(catalogue, longest):
         progress(len(entries), "verify oplog")
         for position, raw in entries:
             if target.time is not None and (wall := raw_wall_time(raw)) is not None and wall > target.time:
@@ -423,11 +438,24 @@ def _find_stop_position(
 
 
 def read_oplog(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[RawEntry]]:
-    """Yield the oplog entries to replay between the end of the plan's backup and its target, without duplicates."""
+    """Yield the oplog entries to replay between the end of the plan's backup and its target, without duplicates.
+
+    Raises:
+        NotFound: The archive has two histories from some position on. The entries before it are yielded first.
+    """
     begins = OplogPosition.parse(plan.backup.ends)
     for group in _overlapping_groups(plan.ranges):
-        entries = merge_entries([_read_checked_range(catalogue, span, plan) for span in group])
-        yield [(position, raw) for position, raw in entries if begins < position <= plan.until]
+        parts = [(span, _read_checked_range(catalogue, span, plan)) for span in group]
+        mixed_at = first_difference(parts, begins)
+        until = min(plan.until, mixed_at.preceding) if mixed_at else plan.until
+        entries = merge_entries(data for _, data in parts)
+        yield [(position, raw) for position, raw in entries if begins < position <= until]
+        if until < plan.until:
+            hint = (
+                f"Choose a target up to {until}, or after a backup that was taken since the failover. If there is no "
+                "such backup, run `tiering backup mongodb` in the primary region."
+            )
+            raise NotFound("restore", f"mongodb {plan.backup.source}", f"{MIXED} from {mixed_at} on", hint)
 
 
 def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestorePlan) -> bytes:
@@ -447,6 +475,8 @@ def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestore
             raise
         entries = merge_entries([read_range(catalogue, successor)])
         return join_entries([entry for entry in entries if begins <= entry[0] < ends])
+    if span.incarnation in plan.inherited and ends > plan.inherited[span.incarnation]:
+        data = join_entries([entry for entry in merge_entries([data]) if entry[0] < ends])
     if any(not begins <= position < ends for position, _ in merge_entries([data])):
         raise CorruptCopy(
             "read",

@@ -1,6 +1,6 @@
 """Work out the branches (timelines) of a MongoDB server's history from its backups and archived oplog.
 
-Each restore or replacement of the server starts a new timeline, whose ID is called an incarnation.
+Each restore, replacement or forced failover of the server starts a new timeline, whose ID is called an incarnation.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import cast
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.promotions import read_promotions
 from tiering.backup.mongo.ranges import read_newest_range
 from tiering.backup.plan.clusters import STANDALONE, clusters_by_incarnation
 from tiering.backup.plan.timelines import Timeline, Timelines
@@ -37,6 +38,9 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     for span in catalogue.logs(StoreName.MONGODB, source):
         logs[span.incarnation].append(span)
     forks = {name: cast(Mapping[str, str], group[0].facts.get("fork") or {}) for name, group in backups.items()}
+    promotions = read_promotions(catalogue, source)
+    for name, started in promotions.items():
+        forks[name] = {"parent": started.parent, "position": str(started.position), "at": started.forked_at.isoformat()}
 
     timelines = []
     for name in backups.keys() | logs.keys():
@@ -53,11 +57,18 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
         ancestors = [name]
         while (parent := forks.get(ancestors[0], {}).get("parent")) and parent not in ancestors:
             ancestors.insert(0, parent)
+        begins_at = min(end_times or times)
+        continues = False
+        if promotion := promotions.get(name):
+            begins_at = promotion.promoted_at
+            parent_ends = [OplogPosition.parse(span.ends).preceding for span in logs.get(promotion.parent, ())]
+            parent_ends += [OplogPosition.parse(backup.ends) for backup in backups.get(promotion.parent, ())]
+            continues = all(ends <= promotion.position for ends in parent_ends)
         timelines.append(
             Timeline(
-                name, min(end_times or times), max(times), tuple(ancestors[:-1]),
+                name, begins_at, max([begins_at, *times]), tuple(ancestors[:-1]),
                 fork.get("position", ""), datetime.fromisoformat(fork["at"]) if fork else None,
-                is_one_backup=end_times == [max(times)],
+                continues=continues, is_promotion=promotion is not None, is_one_backup=end_times == [max(times)],
             )
         )  # fmt: skip
 

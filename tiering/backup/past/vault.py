@@ -28,7 +28,7 @@ from tiering.stores.ports import ObjectStat
 
 _UPLOAD_WAIT = timedelta(seconds=2)
 _LOG_PREFIX = "log/"
-_DATED_PREFIXES = (RECORDS_PREFIX, "history/", "primary/")
+_DATED_PREFIXES = (RECORDS_PREFIX, "history/", "primary/", "fork/")
 """The prefixes of the records that are hidden if they were stored after the cutoff.
 
 A restore chooses its backup from these records. A backup's data needs no filter, as it is older than its record.

@@ -35,7 +35,10 @@ def clusters_by_incarnation(backups: Sequence[Backup]) -> dict[str, str]:
         if backup.store is StoreName.POSTGRESQL and backup.incarnation:
             clusters[backup.incarnation] = backup.incarnation
         elif backup.store is StoreName.MONGODB and "fork" in backup.facts:
-            parent = cast(Mapping[str, str], backup.facts["fork"]).get("parent", backup.incarnation)
+            fork = cast(Mapping[str, str], backup.facts["fork"])
+            parent = fork.get("parent", backup.incarnation)
+            # A timeline that a failover has started may have ended before its first backup.
+            parent = next((name for name in (parent, *fork.get("ancestors", "").split()) if name in clusters), parent)
             if parent == STANDALONE and clusters:
                 # A replica set that is restored to a backup from before its conversion is not another cluster.
                 clusters.setdefault(backup.incarnation, next(reversed(clusters.values())))
