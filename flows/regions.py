@@ -17,7 +17,7 @@ from flows.runs import cancel_unapproved, completed, failed, flow, name_run, nam
 from tasks.approval import request_approval
 from tasks.stages import Stage, after, join_stages, run_stage
 from tiering.model.recovery import DrillReport
-from tiering.model.regions import Picture, Switch
+from tiering.model.regions import Picture, Switch, describe_uncounted
 
 ONE_REGION_MESSAGE = "there is only one region: nothing to do"
 
@@ -102,6 +102,8 @@ def _switch_region(to: str | None) -> Switch | None:
         announced = after(*verified).run(tasks.regions.announce, run)
         switch = after(announced).run(tasks.regions.reconcile, announced.result).result
     remark = f"reconciled: {switch.reconciled.summary}" if switch.reconciled else "run `tiering reconcile` there"
+    if switch.uncounted:
+        remark += f". That covers only moved data. {describe_uncounted(switch.old, switch.uncounted)}"
     return completed(switch, f"{switch.to} has replaced {switch.old}, approved by {switch.approved_by}; {remark}")
 
 

@@ -9,7 +9,7 @@ import signal
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -21,7 +21,7 @@ from tests.support.directory_objects import DirectoryObjects
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard, uptime_seconds
+from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard, _await_other_guard, uptime_seconds
 from tiering.regions.lease import RegionLease
 from tiering.regions.stores.fence import PostgresFence, WriteFence
 from tiering.regions.stores.witness import PlainRecords
@@ -48,6 +48,9 @@ class FileFence(WriteFence):
         replacement.write_text(SHUT)
         replacement.replace(self.file)
 
+    def is_blocking(self) -> bool:
+        return self.file.exists() and self.file.read_text() == SHUT
+
     def allow_writes(self, confirm) -> None:
         self.file.touch()
         with self.file.open("r+") as session:
@@ -73,6 +76,16 @@ def config_of(directory: Path, region: str = EAST, fence_after: float = 4.0) -> 
 def state(directory: Path, region: str = EAST) -> str:
     file = directory / f"{region}.fence"
     return file.read_text() if file.exists() else ""
+
+
+def cut(bucket: Path) -> None:
+    bucket.rename(f"{bucket}-away")
+    bucket.write_text("")
+
+
+def mend(bucket: Path) -> None:
+    bucket.unlink()
+    Path(f"{bucket}-away").rename(bucket)
 
 
 def _be_guard(directory: Path) -> None:
@@ -169,24 +182,16 @@ def test_primary_continues_without_the_witness_while_other_regions_accept_renewa
     guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
 
-    def cut(name: str) -> None:
-        (tmp_path / name).rename(tmp_path / f"{name}-away")
-        (tmp_path / name).write_text("")
-
-    def mend(name: str) -> None:
-        (tmp_path / name).unlink()
-        (tmp_path / f"{name}-away").rename(tmp_path / name)
-
-    cut("witness")
+    cut(tmp_path / "witness")
     guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
-    cut(WEST)
+    cut(tmp_path / WEST)
     guard.check()
     assert (guard.state, state(tmp_path)) == ("fenced", SHUT)
-    mend(WEST)
+    mend(tmp_path / WEST)
     guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
-    mend("witness")
+    mend(tmp_path / "witness")
 
     first = config.lease.current_tenure()
     assert first is not None
@@ -197,6 +202,65 @@ def test_primary_continues_without_the_witness_while_other_regions_accept_renewa
     late = LeaseGuard(config_of(tmp_path), deadlines.append)
     late.check()
     assert late.state == "not the primary", "a guard that restarts in the old region stays fenced"
+
+
+def test_a_guard_that_starts_without_a_lease_fences_at_once(tmp_path: Path) -> None:
+    config = config_of(tmp_path, fence_after=3600)
+    LeaseGuard(config, lambda _: None).check()
+    cut(tmp_path / "witness")
+    cut(tmp_path / WEST)
+
+    LeaseGuard(config, lambda _: None).check()
+
+    assert state(tmp_path) == SHUT
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_guard_that_starts_without_the_witness_asks_the_other_regions(tmp_path: Path, is_revoked: bool) -> None:
+    config = config_of(tmp_path, fence_after=3600)
+    LeaseGuard(config, lambda _: None).check()
+    if is_revoked:
+        config.lease.revoke(config.lease.current_tenure(), WEST)
+    cut(tmp_path / "witness")
+
+    guards = [LeaseGuard(config_of(tmp_path, region, 3600), lambda _: None) for region in (EAST, WEST)]
+    for guard in guards:
+        guard.check()
+
+    assert [guard.state == "primary" for guard in guards] == [not is_revoked, False]
+    assert state(tmp_path) == (SHUT if is_revoked else OPEN)
+
+
+@contextmanager
+def running_guard(config: GuardConfig) -> Iterator[LeaseGuard]:
+    guard = LeaseGuard(config, lambda _: None)
+    stop = threading.Event()
+    thread = threading.Thread(target=guard.run, args=(stop,))
+    thread.start()
+    try:
+        yield guard
+    finally:
+        stop.set()
+        thread.join()
+
+
+def test_the_holder_of_the_lease_lifts_a_fence_that_another_process_has_set(tmp_path: Path) -> None:
+    config = config_of(tmp_path, fence_after=3600)
+    with running_guard(config):
+        wait_until(lambda: state(tmp_path) == OPEN)
+        for _ in range(4):  # a new guard unfences three times anyway
+            wait_renewed(tmp_path)
+        config.fence()
+        wait_until(lambda: state(tmp_path) == OPEN)
+
+
+def test_a_watchdog_sees_a_new_guard_that_cannot_reach_the_witness(tmp_path: Path) -> None:
+    config = config_of(tmp_path, fence_after=3600)
+    LeaseGuard(config, lambda _: None).check()
+    cut(tmp_path / "witness")
+    assert not _await_other_guard(config, uptime_seconds(), 1)
+    with running_guard(config):
+        assert _await_other_guard(config, uptime_seconds(), 600)
 
 
 def test_guard_paused_after_a_renewal_does_not_unfence(tmp_path: Path) -> None:

@@ -2,19 +2,25 @@
 
 import hashlib
 import io
+import threading
 import time
-from datetime import timedelta
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle.compliance.compliance_records import _encode_record
 from tiering.lifecycle.plan.compliance import COMPLIANCE_PREFIX, ErasedObjects
 from tiering.regions.buckets import BucketPair
+from tiering.regions.config import read_regions
 from tiering.regions.mirror import BucketMirror
-from tiering.regions.mirrors import MirrorService
+from tiering.regions.mirrors import MirrorService, PrimaryCheck
 from tiering.regions.switchover import _drain_bucket
+from tiering.settings import load_settings
 from tiering.stores.objects.s3 import S3Objects
 
 UNDO_WINDOW = timedelta(days=1)
@@ -152,3 +158,63 @@ def test_a_backup_region_does_not_mirror_to_the_primary(fresh_settings, module_s
         MirrorService(print).run_once()
 
     assert "Contents" not in s3.list_objects_v2(Bucket=module_settings.lake_bucket)
+
+
+def test_a_round_that_outlasts_the_lease_copies_nothing_more(pair):
+    answers = iter([True])
+
+    BucketMirror(pair, UNDO_WINDOW, None, lambda *_: next(answers, False)).step(time.time())
+
+    assert copies(pair) == []
+
+
+@pytest.fixture
+def east(fresh_settings, module_settings, tmp_path):
+    """The primary region, which reaches the standby region and the witness through `links`."""
+    with closing(FaultyProxy(fresh_settings.s3_url)) as west, closing(FaultyProxy(fresh_settings.s3_url)) as witness:
+        others = {
+            "us-west-2": {"s3_url": west.url},
+            "eu-west-1": {"s3_url": witness.url, "hot_pg_url": None, "witness_bucket": fresh_settings.files_bucket},
+        }
+        for name, changes in others.items():
+            FewDatasets.configured(without_mongo(module_settings).model_copy(update=changes), tmp_path, "market_bars")
+            (tmp_path / ".env").rename(tmp_path / f".env.{name}")
+        settings = without_mongo(fresh_settings).model_copy(update={"regions_dir": tmp_path})
+        site = FewDatasets.configured(settings, tmp_path, "market_bars")
+        site.links = {"west": west, "witness": witness}
+        with site.entered():
+            yield site
+
+
+def test_a_replaced_primary_does_not_mirror_while_the_witness_is_unreachable(east):
+    regions = read_regions(load_settings())
+    lease = regions.lease()
+    tenure = lease.take("us-east-1", datetime.now(UTC))
+    is_primary = PrimaryCheck(regions)
+    assert is_primary(time.time(), 0)
+    with east.links["witness"].fault(Fault()):
+        assert is_primary(time.time(), 0)
+        with east.links["west"].fault(Fault()):
+            assert not is_primary(time.time(), 0)
+
+    lease.revoke(tenure, "us-west-2")
+
+    with east.links["witness"].fault(Fault()):
+        assert not is_primary(time.time(), 0)
+
+
+@pytest.mark.slow
+def test_the_service_waits_for_a_region_that_is_down(east):
+    (east.directory / ".env.eu-west-1").unlink()
+    stop = threading.Event()
+    with east.links["west"].fault(Fault()):
+        service = MirrorService(print)
+        with pytest.raises(errors.TransientError):
+            service.run_once()
+        thread = threading.Thread(target=service.run, args=(stop,))
+        thread.start()
+    try:
+        wait_until(lambda: len(service.mirrors) == 3)
+    finally:
+        stop.set()
+        thread.join()

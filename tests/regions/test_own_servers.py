@@ -102,7 +102,8 @@ def test_doctor_names_each_missing_step(east, cluster):
     create_buckets(east)
     add_settings(east.directory / ".env.west", {"backup_key": east.setting("backup_key")})
     faults = find_faults(east)
-    assert faults.keys() == {"replicas", "switchover", "guard", "archiver"}
+    assert faults.keys() == {"replicas", "switchover", "guard", "archiver", "fence"}
+    assert "GRANT SET, ALTER SYSTEM ON PARAMETER session_preload_libraries TO shop" in faults["fence"]
     assert "pg_promote" in faults["replicas"]
     assert "tiering heartbeat" in faults["replicas"]
     assert "pg_signal_backend" in faults["switchover"]

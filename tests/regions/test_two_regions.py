@@ -187,6 +187,7 @@ def switch(world: TwoRegions, refusal: errors.HeldError) -> Switch:
 def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions, switch: Switch) -> None:
     assert (switch.old, switch.to, switch.epoch) == (EAST, WEST, 2)
     assert switch.approved_by == "Ada"  # the first approval counts
+    assert switch.uncounted == ("postgresql/main", "mongodb/main")
     assert all(dict(switch.reached)[store] for store in STORES)
     wait_until(lambda: world.status().primary == WEST, "the other region is seen as the primary")
     with world.west.postgres.connect("trading") as connection, connection.cursor() as cursor:
@@ -213,6 +214,10 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Two
     assert result.code == 3, result.err
     lost = [tuple(one.values()) for one in result.json["lost"]]
     assert lost == [("trading", "public.fills", 3, 0, 0), ("trading", "public.orders", 7, 0, 1)]
+    assert "lost MongoDB writes is unknown" in result.err
+    world.east.stop("postgres")  # as on the old primary's host
+    assert Installation(env.parent).tiering("regions", "--lost", kept, "--json").json == result.json
+    start_embedded_regions(world.east, POLICY, env)
 
     def can_take_over() -> bool:
         region = collect_status(settings, POLICY).of(EAST)
@@ -233,7 +238,8 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Two
     for writer in writers:
         lost = writer.lost_in(world.east)
         assert not lost, f"{type(writer.store).__name__}: {len(lost)} of {len(writer.journal)} are lost"
-    assert done.epoch == 3
+    assert (done.epoch, done.uncounted) == (3, ())
+    assert str(collect_status(settings, POLICY).lease).startswith(f"{EAST} holds the lease (epoch 3)")
     require_primary(world.east, env)
 
 

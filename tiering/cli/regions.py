@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from datetime import datetime
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,13 +12,13 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import Json, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
+from tiering.model.regions import MONGO_UNCOUNTED, describe_uncounted
 from tiering.model.text import TimeStyle, format_time, plural
 
 if TYPE_CHECKING:
-    from pydantic import SecretStr
-
     from tiering.model.regions import Copy, Picture
     from tiering.regions import MirrorService
+    from tiering.settings import Settings
 
 SHOWN_MAX = 1_000
 
@@ -67,18 +67,24 @@ def regions(
 
     settings = load_settings()
     if lost:
-        _show_lost_rows(lost, {settings.hot_pg_url, settings.warm_pg_url}, as_json)
+        _show_lost_rows(lost, settings, as_json)
         return
     _show_regions(collect_status(settings, read_region_policy(settings.policies)), as_json)
 
 
-def _show_lost_rows(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
-    from tiering.regions import count_lost_rows
+def _show_lost_rows(directory: Path, settings: Settings, as_json: bool) -> None:
+    from tiering.regions import count_lost_rows, read_regions
 
-    losses = count_lost_rows(directory, servers)
+    # On the old primary's host, the server that can answer is in another region.
+    configuration = read_regions(settings)
+    places = configuration.places.values() if configuration else [settings]
+    urls = [url for place in places for url in (place.hot_pg_url, place.warm_pg_url) if url]
+    losses = count_lost_rows(directory, dict.fromkeys(urls))
     headers = ["database", "table", "inserted", "updated", "deleted"]
     rows = [(loss.database, loss.table or "(not found)", loss.inserted, loss.updated, loss.deleted) for loss in losses]
     output.emit({"lost": losses}, as_json, output.Table("rows that were not replicated", headers, rows))
+    if any(place.hot_mongo_url for place in places):
+        output.note(f"Only PostgreSQL was counted. {MONGO_UNCOUNTED}")
     if losses:
         raise typer.Exit(output.DIFFERENCES)
 
@@ -141,6 +147,8 @@ def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: 
     steps = output.Table(f"{result.to} has replaced {result.old}", ["step", "seconds"], result.seconds)
     reached = output.Table("", ["store", "complete up to"], _complete_until_rows(result.reached))
     output.emit(result, as_json, steps, reached, *(reconciled_tables(result.reconciled) if result.reconciled else ()))
+    if result.uncounted:
+        output.note(describe_uncounted(result.old, result.uncounted))
 
 
 def _abort_failover(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
@@ -175,8 +183,11 @@ def _show_regions(picture: Picture, as_json: bool) -> None:
             for region in picture.regions
         ],
         "problems": picture.problems,
+        "lease": picture.lease,
     }
     output.emit(document, as_json, output.Table("", ["region", "store", "role", "lag", "can take over"], rows))
+    if picture.lease and not as_json:
+        output.note(str(picture.lease))
     output.exit_on_problems(picture.problems, output.DIFFERENCES)
 
 
@@ -239,7 +250,7 @@ def mirror(
     else:
         document = run_in_foreground(service)
     rows = service.counter_rows()
-    output.emit(document, as_json, output.Table("mirrored", list(rows[0]), map(dict.values, rows)))
+    output.emit(document, as_json, output.Table("mirrored", list(rows[0]) if rows else [], map(dict.values, rows)))
     if once and (service.unmirrored or any(row["failed"] or row["archived"] for row in rows)):
         raise typer.Exit(output.FAILED)
 
@@ -273,7 +284,7 @@ def guard(as_json: Json = False) -> None:
 
     Run this command as a service in every region that can become the primary. Every 5 seconds, the command renews the
     primary region's lease (a lock that expires) in a bucket that all regions share (the witness bucket). If the primary
-    region cannot renew its lease for 30 seconds, PostgreSQL becomes read-only, the MongoDB primary steps down, and
+    region cannot renew its lease for 30 seconds, PostgreSQL blocks writes, the MongoDB primary steps down, and
     writes to Redis are paused. Database writes are blocked if this command stops and is not restarted within 30
     seconds.
 
@@ -282,5 +293,9 @@ def guard(as_json: Json = False) -> None:
     """
     from tiering.regions import RegionGuard
 
-    document = run_in_foreground(RegionGuard(output.note))
+    document = run_in_foreground(RegionGuard(_log))
     output.emit(document, as_json, output.record_table("", document))
+
+
+def _log(text: str) -> None:
+    output.note(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {text}")

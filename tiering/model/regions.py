@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -11,6 +12,11 @@ from tiering.model.text import TimeStyle, format_time, markdown
 
 FENCED = "it is fenced"
 """The reason (`Copy.why_not`) that is reported for a PostgreSQL primary whose writes have been blocked."""
+
+READ_ONLY = "it is read-only, but a client that requests READ WRITE can still write"
+"""The reason that is reported for a PostgreSQL primary that has only the weaker fence, a read-only default."""
+
+MONGO_UNCOUNTED = "The number of lost MongoDB writes is unknown."
 
 
 class Decide(StrEnum):
@@ -120,6 +126,21 @@ class Region:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaseStatus:
+    """The latest term of the lease that decides which region may accept writes."""
+
+    region: str
+    epoch: int
+    is_revoked: bool
+    renewed_s_ago: float
+
+    def __str__(self) -> str:
+        if self.is_revoked:
+            return f"The lease of {self.region} (epoch {self.epoch}) was revoked, and no region holds it."
+        return f"{self.region} holds the lease (epoch {self.epoch}), last renewed {self.renewed_s_ago:.0f} s ago."
+
+
+@dataclass(frozen=True, slots=True)
 class Picture:
     """The replication status of all regions at one moment.
 
@@ -129,12 +150,14 @@ class Picture:
             regions do (split-brain).
         regions: The status of each region, in the order of the policy file.
         problems: A description of each problem that needs an operator's attention.
+        lease: Who holds the lease, if the witness was asked and has answered.
     """
 
     at: datetime
     primary: str
     regions: tuple[Region, ...]
     problems: tuple[str, ...] = ()
+    lease: LeaseStatus | None = None
 
     def of(self, name: str) -> Region:
         """Return the status of the named region. Raise KeyError if there is no such region."""
@@ -171,6 +194,8 @@ class SwitchPlan:
         warnings: Problems with the Redis cache. The failover continues without the cache.
         manual: The databases that a person has to promote.
         fencing_obstacle: Why the old region cannot block its own writes.
+        weak_fences: For each PostgreSQL server whose fence is only a read-only default, the cause and the remedy.
+        refusing: The old region's PostgreSQL servers that refuse connections once they are fenced.
     """
 
     to: str
@@ -185,12 +210,15 @@ class SwitchPlan:
     warnings: tuple[str, ...] = ()
     manual: tuple[str, ...] = ()
     fencing_obstacle: str = ""
+    weak_fences: tuple[str, ...] = ()
+    refusing: tuple[str, ...] = ()
 
     @property
     def outlook(self) -> str:
         """A message that tells the approver whether writes will be lost, and why."""
         if self.is_planned:
-            return f"{self.old} is up: its writes are stopped, {self.to} catches up, and nothing is lost."
+            exception = ", unless a client requests READ WRITE" if self.weak_fences else ""
+            return f"{self.old} is up: its writes are stopped, {self.to} catches up, and nothing is lost{exception}."
         loss_text = f"{self.old} is not fully reachable: writes after these times are lost."
         return f"{loss_text} Unreachable: {'; '.join(self.silent)}" if self.silent else loss_text
 
@@ -200,7 +228,19 @@ class SwitchPlan:
         notes = [f"The cache may lose its keys and sessions, or be unavailable: {text}" for text in self.warnings]
         if self.fencing_obstacle:
             notes.append(f"Stop the servers of {self.old} first, and keep them off: {self.fencing_obstacle}")
+        notes += self.fence_notes
         return notes + [f"You will be asked to promote {store}. Do not promote it earlier." for store in self.manual]
+
+    @property
+    def fence_notes(self) -> list[str]:
+        """What the operator must know about the old region's PostgreSQL servers after they are fenced."""
+        notes = [f"Stop the applications of {self.old} that request READ WRITE. {text}" for text in self.weak_fences]
+        if self.refusing:
+            notes.append(
+                f"The fence makes {', '.join(self.refusing)} in {self.old} refuse connections. Stop that server after "
+                f"the switch if a URL lists it before {self.to}, because libpq does not try the next host until then."
+            )
+        return notes
 
     def is_confirmed_by(self, phrase: str) -> bool:
         """Return whether the text that the operator typed is the confirmation phrase for this failover."""
@@ -242,6 +282,7 @@ class Switch:
         seconds: The duration of each step, or of detecting that an earlier attempt had completed the step.
         reconciled: The result of making Tiering's metadata match the new primary's data. None if that failed.
         warnings: Why the Redis cache was not promoted.
+        uncounted: The databases whose writes after `reached` are lost, in unknown number. Empty after a switchover.
     """
 
     to: str
@@ -252,6 +293,17 @@ class Switch:
     seconds: tuple[tuple[Step, float], ...]
     reconciled: Reconciled | None = None
     warnings: tuple[str, ...] = ()
+    uncounted: tuple[str, ...] = ()
+
+
+def describe_uncounted(old: str, stores: Sequence[str]) -> str:
+    """Say that a failover has lost an unknown number of writes to these databases; empty if there are none."""
+    if not stores:
+        return ""
+    text = f"Writes that {old} had not replicated are lost, and have not been counted: {', '.join(stores)}."
+    if any(store.startswith("postgresql") for store in stores):
+        text += " To count PostgreSQL's, run `tiering regions --lost DIRECTORY` on the old data directory."
+    return f"{text} {MONGO_UNCOUNTED}" if any(store.startswith("mongodb") for store in stores) else text
 
 
 @dataclass(frozen=True, slots=True)

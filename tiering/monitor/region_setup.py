@@ -20,11 +20,13 @@ from tiering.regions import (
     collect_status,
     find_obstacles,
     find_pairs,
+    find_weak_fences,
     read_regions,
 )
 from tiering.settings import Settings, read_region_backup_key
 
 _GUIDE = "See docs/optional/regions.md#set-up-your-own-servers."
+_OUTAGE = "Run `tiering regions`, and read the log of `tiering guard`. See docs/runbooks/stuck-failover.md."
 
 
 def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
@@ -39,7 +41,9 @@ def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
         yield from _check_key(settings, name)
     status = collect_status(settings, regions.policy, only=list(regions.places))
     for problem in status.problems:
-        yield DoctorRemark("regions", "replicas", DoctorVerdict.LIMIT, problem, _GUIDE)
+        is_outage = not status.primary and problem == status.problems[0]
+        verdict = DoctorVerdict.PROBLEM if is_outage else DoctorVerdict.LIMIT
+        yield DoctorRemark("regions", "replicas", verdict, problem, _OUTAGE if is_outage else _GUIDE)
     lease = regions.lease()
     if lease is None:
         text = f"without the witness, no failover is possible: create .env.{regions.policy.witness}"
@@ -51,8 +55,20 @@ def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
                 if name != status.primary and not find_pairs(regions, status.primary, name).problems:
                     yield from _check_grants(regions, lease, status.primary, name)
             yield _check_guard(lease, status.primary)
+    if status.primary:
+        yield from _check_fences(regions, status.primary)
     if status.primary == regions.own:
         yield from _check_archivers(settings, regions.own)
+
+
+def _check_fences(regions: RegionConfiguration, primary: str) -> Iterator[DoctorRemark]:
+    region = regions.places[primary]
+    for store, weakness in find_weak_fences(region, region).items():
+        if weakness:
+            remedy = "See docs/optional/regions.md#the-fence."
+            yield DoctorRemark(primary, "fence", DoctorVerdict.LIMIT, f"{store}: {weakness}", remedy)
+        else:
+            yield DoctorRemark(primary, "fence", DoctorVerdict.OK, f"{store} refuses connections when it is fenced")
 
 
 def _check_archivers(settings: Settings, region: str) -> Iterator[DoctorRemark]:

@@ -23,6 +23,7 @@ from .lease import RegionLease as RegionLease
 from .loss import count_lost_rows as count_lost_rows
 from .mirrors import MirrorService as MirrorService
 from .preflight import find_obstacles as find_obstacles
+from .preflight import find_weak_fences as find_weak_fences
 from .reconcile import reconcile_region as reconcile_region
 from .status import collect_status as collect_status
 from .status import open_lag_collector as open_lag_collector

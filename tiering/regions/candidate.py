@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tiering import errors
+from tiering.backup import plan_fork, start_timeline
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
 from tiering.regions.config import load_all_region_settings
@@ -27,7 +28,7 @@ from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.operators.aws import POLL_SECONDS
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import is_standby, promote, read_role
+from tiering.stores.postgres.standby import RegionPostgres, is_standby, promote, read_role
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 
 RETRY_SECONDS = 0.5
@@ -47,6 +48,7 @@ class Candidate:
         settle: A function that does the work that can wait until applications are served again.
         manual: For each database that a person must promote, a function that returns whether this has been done.
         cache: A function that promotes Redis and checks it with a test write. Its failure only causes a warning.
+        timelines: The MongoDB replica sets, whose backups need a new timeline if the failover may lose writes.
     """
 
     promote: Mapping[str, Callable[[], None]]
@@ -54,6 +56,16 @@ class Candidate:
     settle: Callable[[], None] = lambda: None
     manual: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
     cache: Callable[[Beat], None] = lambda _: None
+    timelines: Mapping[str, RegionMembers] = field(default_factory=dict)
+
+    def plan_forks(self) -> dict[str, dict[str, str]]:
+        """Describe, before the promotion, where each replica set's new timeline leaves the old one."""
+        members = {store: replica_set.most_advanced() for store, replica_set in self.timelines.items()}
+        return {store: plan_fork(member.server, member.applied_position) for store, member in members.items()}
+
+    def start_timeline(self, store: str, fork: Mapping[str, str]) -> None:
+        """Start the timeline that `plan_forks` has described, after the promotion."""
+        start_timeline(self.timelines[store].most_advanced().server, fork)
 
 
 @contextmanager
@@ -75,10 +87,11 @@ def open_candidate(
     steps: dict[str, Callable[[], None]] = {}
     is_promoted: dict[str, Callable[[], bool]] = {}
     ledgers: list[BeatLedger] = []
+    replica_sets: dict[str, RegionMembers] = {}
     with ExitStack() as exit_stack:
         for source, url in postgres_servers(region).items():
             name = f"postgresql/{source}"
-            database = exit_stack.enter_context(closing(Postgres(url, name)))
+            database = exit_stack.enter_context(closing(RegionPostgres(url, name)))
             steps[name] = partial(_promote_postgres, database, region, source, is_planned)
             is_promoted[name] = partial(lambda server: not is_standby(server), database)
             ledgers.append(PostgresBeats(name, database))
@@ -86,13 +99,14 @@ def open_candidate(
             name = f"mongodb/{source}"
             members = exit_stack.enter_context(closing(RegionMembers(url, name)))
             steps[name] = members.take_over
+            replica_sets[name] = members
             is_promoted[name] = partial(lambda replica_set: replica_set.most_advanced().is_primary, members)
             ledgers.append(MongoBeats(name, exit_stack.enter_context(closing(MongoDatabase(url, name)))))
         if region.s3_url is not None:
             ledgers.append(ObjectBeats("application_data/main", open_region_bucket(region, region.files_bucket)))
         manual_checks = {name: is_promoted[name] for name in manual_stores(region)}
         cache = partial(_promote_cache, region, is_planned)
-        yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual_checks, cache)
+        yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual_checks, cache, replica_sets)
 
 
 def _promote_postgres(database: Postgres, region: RegionSettings, source: str, is_planned: bool) -> None:

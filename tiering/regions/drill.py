@@ -32,7 +32,7 @@ from tiering.regions.config import find_regions, load_all_region_settings
 from tiering.regions.failover import Failover, open_failover
 from tiering.regions.lease import TTL, RegionLease
 from tiering.regions.mirror import BucketMirror, open_mirrors
-from tiering.regions.preflight import find_obstacles
+from tiering.regions.preflight import find_obstacles, find_weak_fences
 from tiering.regions.servers import postgres_servers
 from tiering.regions.status import collect_status, open_probes, poll_regions
 from tiering.settings import RegionSettings, Settings
@@ -161,7 +161,9 @@ class FailoverDrill:
         with run.stage() as defects, run.phase("preflight", drill.to):
             for subject, cause in find_obstacles(self._places, drill.lease, drill.old, drill.to, is_planned=True):
                 run.add_defect("switch_refused", subject, cause)
-        return StageOutcome("nothing prevents a switchover", tuple(defects))
+        weaknesses = find_weak_fences(self._places[drill.old], self._places[drill.old])
+        limits = [f"{store}: {weakness}" for store, weakness in weaknesses.items() if weakness]
+        return StageOutcome("; ".join(["nothing prevents a switchover", *limits]), tuple(defects))
 
     def fail_over(self) -> StageOutcome:
         """Fail over to temporary clones of the replicas and stop them again, unless an earlier stage has failed."""

@@ -29,7 +29,7 @@ from tiering import errors
 from tiering.backup import BackupLease, hold_lease
 from tiering.backup.plan import first_beat
 from tiering.model.recovery import Beat
-from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
+from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan, describe_uncounted
 from tiering.recovery import Notice, send_notification
 from tiering.regions.candidate import RETRY_SECONDS, Candidate, open_candidate, verify_writable
 from tiering.regions.config import load_all_region_settings, open_lease, read_region_policy
@@ -257,6 +257,8 @@ class FailoverRun:
                 # Fencing can take long, and the failover may have been aborted meanwhile.
                 self._require_tenure()
                 self._lease.take(self._to, self._now, self._journal.epoch)
+            for note in self._plan.fence_notes:
+                self._failover.report(note)
             self._end_step(Step.FENCED)
 
     def drain(self) -> None:
@@ -265,8 +267,7 @@ class FailoverRun:
             # A resumed run does not drain again, because the replicas may already be promoted.
             if self._incumbent and not self._journal.read("drained"):
                 _run_in_parallel(self._incumbent.drain)
-            at = self._now.isoformat()
-            self._drained = self._journal.record_once("drained", lambda: {"at": at, "reached": self._replica_times()})
+            self._drained = self._journal.record_once("drained", self._describe_replicas)
             self._end_step(Step.DRAINED)
 
     def promote(self, store: str) -> str:
@@ -298,12 +299,15 @@ class FailoverRun:
         journal.record_once("open", lambda: {"at": datetime.now(UTC).isoformat()})
         self._end_step(Step.OPEN)
         approver = str(journal.read("approved")["by"])
+        is_drained = self._drained.get("is_drained", self._plan.is_planned)
+        uncounted = () if is_drained else tuple(self._candidate.promote)
 
         # The notification precedes its record, so a crash in between repeats it instead of losing it.
         if not journal.read("told"):
             approval = f"Approved by {approver}, epoch {journal.epoch}."
             text = f"{approval} Programs in that region use .env.{self._to} as their .env."
-            failover.announce(f"{self._to} has replaced {old_region}", " ".join([text, *self._warnings]))
+            sentences = filter(None, [text, describe_uncounted(old_region, uncounted), *self._warnings])
+            failover.announce(f"{self._to} has replaced {old_region}", " ".join(sentences))
             journal.record_once("told", lambda: {"at": datetime.now(UTC).isoformat()})
         if not self._warnings:
             self._try_cache_step(self._candidate.settle)
@@ -312,9 +316,8 @@ class FailoverRun:
         times = self._drained["reached"]
         replica_times = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
         seconds = tuple(failover.seconds.items())
-        return Switch(
-            self._to, old_region, journal.epoch, approver, replica_times, seconds, warnings=tuple(self._warnings)
-        )
+        switch = Switch(self._to, old_region, journal.epoch, approver, replica_times, seconds)
+        return replace(switch, warnings=tuple(self._warnings), uncounted=uncounted)
 
     def _stop_writes(self, incumbent: IncumbentRegion, tenure: Tenure | None) -> None:
         """Block writes in an old primary region that is still running, and revoke its lease."""
@@ -394,6 +397,8 @@ class FailoverRun:
         if is_done := self._candidate.manual.get(store):
             self._await_person(f"Promote {store} in {self._to} with its provider's tools", is_done)
         self._candidate.promote[store]()
+        if fork := self._drained.get("forks", {}).get(store):
+            self._candidate.start_timeline(store, fork)
 
     def _await_person(self, task: str, is_done: Callable[[], bool]) -> None:
         """Ask the operator to do a manual task unless it is already done, and wait for it without a time limit."""
@@ -430,6 +435,11 @@ class FailoverRun:
             )
             self._failover.report(f"Writes may be stopped. {hint}")
             raise
+
+    def _describe_replicas(self) -> dict[str, Any]:
+        forks = {} if self._incumbent else self._candidate.plan_forks()
+        is_drained = self._incumbent is not None
+        return {"at": self._now.isoformat(), "reached": self._replica_times(), "forks": forks, "is_drained": is_drained}
 
     def _replica_times(self) -> dict[str, str | None]:
         copies = self._failover.status([self._to]).of(self._to).copies

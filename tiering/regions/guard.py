@@ -10,6 +10,9 @@ called fencing. There are three cases:
   that it has done so.
 - The witness and at least one other region are unreachable. The guard blocks writes when `fence_after` has passed.
 
+A new guard has no renewal to count from, so it blocks writes at once if its first renewal fails. Between renewals, the
+guard fences a server that starts while the region has no lease, and lifts a fence that it finds while it has one.
+
 If the guard is killed or hangs, a second process (`FencingWatchdog`) blocks writes at the same deadline. Deadlines use
 the local uptime, read before each renewal, so clocks of different machines are never compared. With `decide:
 automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
@@ -48,6 +51,9 @@ RENEW_EVERY = timedelta(seconds=5)
 FENCE_AFTER = timedelta(seconds=30)
 _RIGHTS_CHECK_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
+_STARTING_POLL_SECONDS = 0.1
+_STARTING_SECONDS = 30.0
+"""How long after a server was last unreachable it is polled every `_STARTING_POLL_SECONDS`."""
 _WITNESS_PRECISION_SECONDS = 2.0
 """The possible error in the age of a lease renewal, which is computed from two whole-second S3 timestamps."""
 _DEADLINE_FORMAT = struct.Struct("<d")
@@ -112,8 +118,10 @@ class LeaseGuard:
     def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
         self._config = config
         self._set_deadline = set_deadline
-        self._until = uptime_seconds() + config.fence_after.total_seconds()
+        self._until = -math.inf
         self._tenure: Tenure | None = None
+        self._has_found_fence = False
+        self._weakness = ""
         self._is_published = False
         self._lifts = 0
         self.state = "beginning"
@@ -122,6 +130,8 @@ class LeaseGuard:
         """Renew the lease periodically until stopped."""
         # In a thread, because a slow store must not delay the renewals.
         threading.Thread(target=self._watch_rights, args=(stop,), name="fencing rights", daemon=True).start()
+        for fence in self._config.fences:
+            threading.Thread(target=self._watch_fence, args=(fence, stop), name=fence.name, daemon=True).start()
         while not stop.is_set():
             self.check()
             stop.wait(self._config.renew_every.total_seconds())
@@ -135,7 +145,7 @@ class LeaseGuard:
             tenure = self._renew()
         except TieringError as exc:
             if uptime_seconds() >= self._until:
-                self._set_state("fenced", f"fenced because its lease cannot be renewed: {exc}")
+                self._set_state("fenced", f"blocking writes because its lease cannot be renewed: {exc}")
                 config.fence()
             else:
                 self.state = "unsure"
@@ -148,7 +158,8 @@ class LeaseGuard:
         reason = f"{tenure.region} holds the lease, epoch {tenure.epoch}" if tenure else "no region holds the lease yet"
         if tenure and tenure.is_revoked:
             reason = f"the lease of {tenure.region}, epoch {tenure.epoch}, was revoked"
-        self._set_state("not the primary", f"not the primary: {reason}; its stores reject writes")
+        self._until = -math.inf
+        self._set_state("not the primary", f"not the primary, and blocks its writes: {reason}")
 
         # A confirmation lets the successor skip the TTL, so it is written only when every store is fenced.
         if not config.fence():
@@ -167,15 +178,23 @@ class LeaseGuard:
         """
         config = self._config
         obstacles = []
+        weaknesses = []
         is_complete = True
         for fence in config.fences:
             try:
                 if cause := fence.fencing_obstacle():
                     obstacles.append(f"{fence.name}: {cause}")
+                elif cause := fence.weakness():
+                    weaknesses.append(f"{fence.name}: {cause}")
             except TransientError:
                 is_complete = False  # a store that is down keeps its last verdict
             except TieringError as exc:
                 obstacles.append(f"{fence.name}: {exc.cause}")
+
+        weakness = "; ".join(weaknesses)
+        if is_complete and weakness != self._weakness:
+            config.report(f"WARNING: {weakness}" if weakness else f"the fence of {config.region} refuses connections")
+            self._weakness = weakness
 
         obstacle = f"the guard of {config.region} cannot fence {'; '.join(obstacles)}" if obstacles else ""
         if (obstacle or is_complete) and obstacle != config.lease.read_fencing_obstacle():
@@ -189,8 +208,39 @@ class LeaseGuard:
                     self.check_rights(tenure)
                 stop.wait(_RIGHTS_CHECK_SECONDS)
 
+    def _watch_fence(self, fence: WriteFence, stop: threading.Event) -> None:
+        """Keep one server's fence in step with the lease between two checks, which can be slow in a partition."""
+        down_at = -math.inf
+        while True:
+            pause = _STARTING_POLL_SECONDS if uptime_seconds() - down_at < _STARTING_SECONDS else _RETRY_SECONDS
+            try:
+                if uptime_seconds() < self._until:
+                    pause = self._config.renew_every.total_seconds()
+                    if fence.is_blocking():
+                        self._has_found_fence = True
+                # During the first check, only a server that has just started is fenced: it has no writes to interrupt.
+                elif fence.is_open() and (self.state != "beginning" or down_at > -math.inf) and self._lacks_lease():
+                    fence.block_writes()
+            except TransientError:
+                down_at = uptime_seconds()
+                pause = min(pause, _STARTING_POLL_SECONDS) if down_at >= self._until else pause
+            except TieringError:
+                pause = self._config.renew_every.total_seconds()  # `check` and `check_rights` report it
+            if stop.wait(pause):
+                return
+
+    def _lacks_lease(self) -> bool:
+        if self.state == "not the primary":
+            with suppress(TieringError):  # a failover may have promoted this region since the last check
+                return self._config.lease.primary() != self._config.region
+        return uptime_seconds() >= self._until
+
     def _act_as_primary(self, tenure: Tenure, started_at: float) -> None:
         config = self._config
+        if self._has_found_fence:
+            # Another process has fenced the region, such as the watchdog of an earlier guard.
+            self._has_found_fence = False
+            self._lifts = max(self._lifts, 1)
         if self.state != "primary" or uptime_seconds() > self._until - config.fence_after.total_seconds() / 10:
             # The watchdog may have fenced the region, or may still be doing so. The fences are therefore lifted in
             # several consecutive checks.
@@ -226,7 +276,7 @@ class LeaseGuard:
         """Renew the lease if this region holds it; return the lease's current term, whoever holds it."""
         config = self._config
         if self._tenure is None:
-            tenure = config.lease.current_tenure()
+            tenure = _read_tenure(config)
             if tenure is None and config.is_first:
                 tenure = config.lease.take(config.region, datetime.now(UTC))
             if tenure is None or tenure.region != config.region or tenure.is_revoked:
@@ -250,6 +300,19 @@ class LeaseGuard:
         if self.state != state:
             self._config.report(f"{self._config.region} is {description}")
         self.state = state
+
+
+def _read_tenure(config: GuardConfig) -> Tenure | None:
+    """Read the lease's current term from the witness, or from the other regions if they know it as this region's."""
+    try:
+        tenure = config.lease.current_tenure()
+    except TieringError:
+        if tenure := config.lease.published_tenure(config.region):
+            return tenure
+        raise
+    with suppress(TieringError):  # the witness may have lost its records, which a renewal restores
+        tenure = tenure or config.lease.published_tenure(config.region)
+    return tenure
 
 
 class FencingWatchdog:
@@ -301,10 +364,8 @@ def _run_watchdog(config: GuardConfig, reader: int) -> None:
             continue
 
         # The guard has exited. A restarted guard has until the deadline to renew the lease.
-        if not has_parent:
-            time.sleep(seconds_left or 0.0)
-            if is_fenced or _is_guarded(config, last_read_at):
-                return
+        if not has_parent and (is_fenced or _await_other_guard(config, last_read_at, seconds_left or 0.0)):
+            return
         if not is_fenced:
             config.report(
                 f"{config.region}: fencing after {config.fence_after.total_seconds():.0f} s without a renewal"
@@ -314,24 +375,30 @@ def _run_watchdog(config: GuardConfig, reader: int) -> None:
                 time.sleep(_RETRY_SECONDS)
 
 
-def _is_guarded(config: GuardConfig, exited_at: float) -> bool:
-    """Return whether another `tiering guard` process has renewed this region's lease since `exited_at`.
+def _await_other_guard(config: GuardConfig, exited_at: float, seconds: float) -> bool:
+    """Wait up to `seconds` for another `tiering guard` to renew this region's lease, and return whether one did.
 
     `exited_at` is when the watched guard process exited. That process may have renewed the lease just before it died,
-    so a recent renewal proves nothing. In that case, this function waits until a newer renewal arrives or the last
-    renewal is too old.
+    so only a clearly later renewal counts.
     """
-    while True:
-        seconds_since_exit = uptime_seconds() - exited_at
-        try:
-            tenure = config.lease.current_tenure()
-        except TieringError:
-            return False
-        if not tenure or tenure.region != config.region or tenure.is_revoked or tenure.silent_for >= config.fence_after:
-            return False
-        if tenure.silent_for.total_seconds() + _WITNESS_PRECISION_SECONDS < seconds_since_exit:
-            return True
-        time.sleep(min(_RETRY_SECONDS, (config.fence_after - tenure.silent_for).total_seconds()))
+    is_guarded = threading.Event()
+    is_over = threading.Event()
+
+    def poll() -> None:
+        while not is_over.wait(_RETRY_SECONDS / 2):
+            seconds_since_exit = uptime_seconds() - exited_at
+            with suppress(TieringError):
+                tenure = _read_tenure(config)
+                if tenure is None or tenure.region != config.region or tenure.is_revoked:
+                    continue
+                if tenure.silent_for.total_seconds() + _WITNESS_PRECISION_SECONDS < seconds_since_exit:
+                    is_guarded.set()
+
+    # In a thread, because an unreachable witness must not delay the fence.
+    threading.Thread(target=poll, name="other guard", daemon=True).start()
+    is_guarded.wait(seconds + _WITNESS_PRECISION_SECONDS)
+    is_over.set()
+    return is_guarded.is_set()
 
 
 class RegionGuard(Service):
@@ -364,11 +431,8 @@ class RegionGuard(Service):
         settings = self._regions.settings
         policy = self._regions.policy
         config = self._config
-        try:
-            config.lease.require_exclusive()
-        except TieringError as exc:
-            # Keep running: an exit would fence a healthy primary, and failovers check the witness themselves.
-            config.report(f"ALARM: no failover is possible: {exc}")
+        # In a thread, because an unreachable witness must not delay the first check.
+        threading.Thread(target=self._check_witness, name="witness", daemon=True).start()
         if policy.decide is Decide.AUTOMATIC:
             failover = open_failover(settings, policy, config.region, config.report)
             threading.Thread(
@@ -381,6 +445,13 @@ class RegionGuard(Service):
             if self._guard.state == "primary":
                 seconds = config.fence_after.total_seconds()
                 config.report(f"{config.region} will be fenced in {seconds:.0f} s unless a guard is started again")
+
+    def _check_witness(self) -> None:
+        try:
+            self._config.lease.require_exclusive()
+        except TieringError as exc:
+            # Keep running: an exit would fence a healthy primary, and failovers check the witness themselves.
+            self._config.report(f"ALARM: no failover is possible: {exc}")
 
     @override
     def status(self) -> str:

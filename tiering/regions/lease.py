@@ -43,6 +43,7 @@ TTL = timedelta(seconds=45)
 SUBJECT = "region"
 _FENCED = "fenced"
 _CANNOT_FENCE = "cannot-fence"
+_HOLDER = "holder"
 _PROBE = "probe/conditional-write"
 _HINT = "To see which region is the primary, run `tiering regions`."
 
@@ -278,14 +279,54 @@ class RegionLease:
         return False
 
     def publish_epoch(self, tenure: Tenure) -> None:
-        """Copy the lease's term number to the other regions' buckets, to detect a witness that loses its data.
+        """Copy the lease's term to the other regions' buckets.
+
+        This detects a witness that loses its data, and lets a guard start while the witness is unreachable.
 
         Raises:
             TieringError: A bucket is unreachable. Retry later.
         """
-        for region, records in self.buckets.items():
-            if region != tenure.region:
-                _epoch_log(records).put_once(tenure.epoch, HELD, b"{}", "")
+        holder = json.dumps({"owner": tenure.region, "since": tenure.since.isoformat(), "token": tenure.token})
+        for epochs in self._other_epochs(tenure.region):
+            epochs.put_once(tenure.epoch, HELD, b"{}", "")
+            epochs.put_once(tenure.epoch, _HOLDER, holder.encode(), "")
+
+    def published_tenure(self, region: str) -> Tenure | None:
+        """Return the term of `region` as the other regions know it, for use while the witness is unreachable.
+
+        A successor closes the term in its own bucket before it takes over, so the term is valid if all have it open.
+        Return None if one of them does not.
+
+        Raises:
+            TieringError: A bucket is unreachable.
+        """
+        tenures = []
+        for epochs in self._other_epochs(region):
+            epoch, objects = epochs.newest_epoch()
+            if _HOLDER not in objects or CLOSED in objects:
+                return None
+            record = epochs.read(epoch, _HOLDER)
+            if record["owner"] != region:
+                return None
+            since = datetime.fromisoformat(str(record["since"]))
+            silent_for = epochs.read_state(epoch).time_since_renewal() or timedelta(0)
+            tenures.append(Tenure(epoch, region, since, str(record["token"]), False, False, silent_for))
+        return max(tenures, key=lambda tenure: tenure.silent_for, default=None)
+
+    def is_replaced(self, region: str) -> bool:
+        """Return whether the other regions' buckets show that `region` is not the primary, without the witness.
+
+        Raises:
+            TieringError: A bucket is unreachable.
+        """
+        for epochs in self._other_epochs(region):
+            epoch, objects = epochs.newest_epoch()
+            if CLOSED in objects or (_HOLDER in objects and epochs.read(epoch, _HOLDER)["owner"] != region):
+                return True
+        return False
+
+    def _other_epochs(self, region: str) -> list[EpochLog]:
+        return [_epoch_log(records) for name, records in self.buckets.items() if name != region]
 
     def _renew_in_others(self, tenure: Tenure, error: TieringError) -> None:
         other_buckets = {name: records for name, records in self.buckets.items() if name != tenure.region}

@@ -46,8 +46,8 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
 
     Args:
         old_dir: The old primary's PostgreSQL data directory. No server may be running on it.
-        servers: The URLs of running servers. One must be the old primary's promoted standby, or a standby of that
-            server.
+        servers: The URLs of all regions' servers. The old primary's promoted standby, or a standby of that server,
+            must be reachable.
 
     Raises:
         NotFound: None of the servers descends from the old primary, or the old WAL does not reach back to the failover.
@@ -55,14 +55,7 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
     """
     tools = PgTools(find_postgres_bin())
     system_id = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old_dir, subject=str(old_dir)))
-    new_url = next((url for url in servers if system_id and _identify_server(url).system_id == system_id[1]), None)
-    if new_url is None:
-        raise errors.NotFound(
-            "count",
-            str(old_dir),
-            "no configured server has the system identifier of this data directory",
-            "Pass the data directory of a primary that another region has replaced.",
-        )
+    new_url = _find_successor(old_dir, system_id[1] if system_id else "", servers)
 
     facts = WalServer(new_url).facts()
     wal_dir = old_dir / "pg_wal"
@@ -86,6 +79,31 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
         programs.read_wal_records(wal_dir, timeline, start_lsn, LSN_MAX - 1, "Heap", "Heap2", "Transaction"), fork_lsn
     )
     return sorted(_resolve_table_names(total, new_url), key=lambda lost: (lost.database, lost.table))
+
+
+def _find_successor(old_dir: Path, system_id: str, servers: Iterable[SecretStr]) -> SecretStr:
+    """Return the reachable server of the old primary's cluster that is on the newest timeline."""
+    timelines: dict[SecretStr, int] = {}
+    outages = []
+    for url in servers:
+        try:
+            position = _identify_server(url)
+        except errors.TransientError as exc:  # the old primary's own server is expected to be stopped
+            outages.append(exc.cause)
+            continue
+        if position.system_id == system_id:
+            timelines[url] = position.timeline
+    if timelines:
+        return max(timelines, key=timelines.__getitem__)
+    if outages:
+        hint = "Run this where the new primary can be reached. Do not start the old primary's server."
+        raise errors.StoreUnavailable("count", str(old_dir), f"no new primary is reachable: {'; '.join(outages)}", hint)
+    raise errors.NotFound(
+        "count",
+        str(old_dir),
+        "no configured server has the system identifier of this data directory",
+        "Pass the data directory of a primary that another region has replaced.",
+    )
 
 
 def _count_committed_rows(records: Iterable[WalRecord], fork_lsn: int) -> Changes:

@@ -75,6 +75,9 @@ These objects are written again even into a bucket whose contents were lost.
 _TAIL_KEYS = 32
 """How many of a folder's last keys are listed again in each poll. Parallel WAL uploads appear out of order."""
 
+_PRIMARY_AGE_SECONDS = 30.0
+"""How old the answer that this region is the primary may be when it writes. A lease lasts longer."""
+
 _DAY_SECONDS = 86_400
 _KEYS_PER_RECORD = 1_000
 _NOTES_PER_WINDOW = 100
@@ -160,6 +163,7 @@ class BucketMirror:
         self._interval = interval_seconds
         self._note_at = self._compare_at = self._retry_at = self._stepped_at = 0.0
         self._is_hurried = False
+        self._clock_offset = 0.0
         self._tails: dict[str, _FolderTail] = {}
         self._archived: set[str] = set()
 
@@ -191,6 +195,7 @@ class BucketMirror:
     def step(self, now: float, stop: threading.Event | None = None) -> float:
         """Run the comparisons and polls that are due at the Unix time `now`, and return when to call again."""
         short_delay = min(self._interval, listing_interval.MINUTE)
+        self._clock_offset = now - time.time()
         may_run = self._may_run(now, short_delay)
 
         # Start again with a full comparison after another region was the primary, or the clock was set back.
@@ -274,7 +279,7 @@ class BucketMirror:
             self._schedule_poll(folder, tail, now)
 
         # An empty source is more likely misconfigured or lost than emptied on purpose, so nothing is deleted then.
-        if source_data_count:
+        if source_data_count and self._is_still_primary():
             self._apply_erasures(erased_keys)
             if deletions and now >= self._note_at:
                 self._record_deletions(deletions)
@@ -282,6 +287,10 @@ class BucketMirror:
             self._apply_deletions(max(now, time.time()))
         self.done.rounds += 1
         return object_count
+
+    def _is_still_primary(self) -> bool:
+        """Ask again before a write, because a network partition can hold up a round until after a failover."""
+        return self._may_run(time.time() + self._clock_offset, _PRIMARY_AGE_SECONDS)
 
     def _copy_appended(self, folder: str, tail: _FolderTail, now: float, stop: threading.Event | None) -> None:
         """Copy the objects that were appended to a folder."""
@@ -354,7 +363,10 @@ class BucketMirror:
 
     def _copy(self, origin: ObjectStat, copy: ObjectStat | None, slots: threading.Semaphore) -> None:
         try:
-            if copy and (
+            if not self._is_still_primary():
+                self._is_hurried = True
+                self.done.add(problem="an object was not copied, because this region may no longer be the primary")
+            elif copy and (
                 not _is_replaced(origin, copy) or has_same_hash(self.pair.source, self.pair.target, origin.key)
             ):
                 self._change_class(origin)

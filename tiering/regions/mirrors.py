@@ -20,6 +20,7 @@ from tiering.model.text import plural
 from tiering.process.service import Reporter, Service
 from tiering.regions.buckets import BucketPair, find_pairs
 from tiering.regions.config import RegionConfiguration, read_regions
+from tiering.regions.lease import RegionLease
 from tiering.regions.mirror import BucketMirror, open_mirror
 from tiering.settings import load_settings
 from tiering.stores.ledger.erasures import list_unfinished_certificates
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 
 RELOAD_SECONDS = 60.0
 RELOADS_PER_SEARCH = 60
+OUTAGE_SECONDS = 10.0
 
 
 class PrimaryCheck:
@@ -41,19 +43,29 @@ class PrimaryCheck:
         self._primary = regions.policy.primary
         self._lease = regions.lease()
         self._asked_at = -math.inf
+        self._is_in_doubt = False
         self._lock = threading.Lock()
 
     def __call__(self, now: float, age_max: float) -> bool:
         """Return whether this region is the primary.
 
-        The witness's answer is cached for `age_max` seconds, and for as long as the witness is unreachable.
+        The answer is cached for `age_max` seconds. While the witness is unreachable, its last answer stands only if the
+        other regions confirm that none of them has taken over.
         """
-        with self._lock, suppress(TieringError):
-            if abs(now - self._asked_at) >= age_max:
+        with self._lock:
+            if self._lease and abs(now - self._asked_at) >= age_max:
                 self._asked_at = now
-                if self._lease and (holder := self._lease.primary()) is not None:
-                    self._primary = holder
-        return self._primary == self._own
+                self._is_in_doubt = not self._refresh(self._lease)
+            return self._primary == self._own and not self._is_in_doubt
+
+    def _refresh(self, lease: RegionLease) -> bool:
+        with suppress(TieringError):
+            if (holder := lease.primary()) is not None:
+                self._primary = holder
+            return True
+        with suppress(TieringError):
+            return not lease.is_replaced(self._own)
+        return False
 
 
 def _with_owner_guard(regions: RegionConfiguration, pair: BucketPair) -> BucketPair:
@@ -83,7 +95,7 @@ class MirrorService(Service):
         self.unmirrored: list[TieringError] = []
         if not waits:
             self._open()
-        if not self.mirrors and not waits:
+        if not (self.mirrors or waits or self._outages()):
             hint = "List the regions in the policy file, and their buckets in .env.<region> (docs/optional/regions.md)."
             raise PolicyError("mirror", "regions", "no other region has a bucket to mirror to", hint)
 
@@ -91,20 +103,29 @@ class MirrorService(Service):
     def run(self, stop: threading.Event) -> None:
         workers: list[threading.Thread] = []
         for reload in itertools.count():
-            is_waiting = not self.mirrors or any(isinstance(exc, TransientError) for exc in self.unmirrored)
+            is_waiting = not self.mirrors or bool(self._outages())
             if is_waiting or reload % RELOADS_PER_SEARCH == 0:
                 self._reopen()
             for mirror in self.mirrors[len(workers) :]:
                 workers.append(threading.Thread(target=mirror.run, args=(stop, self._reporter(mirror))))
                 workers[-1].start()
-            if stop.wait(RELOAD_SECONDS):
+            if stop.wait(OUTAGE_SECONDS if self._outages() else RELOAD_SECONDS):
                 break
             self._finish_erasures()
         for worker in workers:
             worker.join()
 
+    def _outages(self) -> list[TieringError]:
+        return [exc for exc in self.unmirrored if isinstance(exc, TransientError)]
+
+    def _require_mirrors(self) -> None:
+        """Raise the cause if no other region can be reached. Only the service waits for one."""
+        if not self.mirrors and (outages := self._outages()):
+            raise outages[0]
+
     def run_once(self) -> None:
         """Bring every mirror up to date once. Raises HeldError unless this region is the primary."""
+        self._require_mirrors()
         if self._is_primary and not self._is_primary(time.time(), RELOAD_SECONDS):
             hint = (
                 "Run the command in the primary region. If this region should be the primary, check that the witness "
@@ -138,6 +159,7 @@ class MirrorService(Service):
 
     def compare(self, *, read: bool) -> Iterator[tuple[BucketPair, MirrorDifference | None]]:
         """Compare every object of every mirror with its source."""
+        self._require_mirrors()
         for mirror in self.mirrors:
             for difference in mirror.compare(datetime.now(UTC) - max(self._lag, mirror.delay_max), read=read):
                 yield mirror.pair, difference

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -25,8 +25,8 @@ from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import RegionSettings
 from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.objects.ownership import require_own_bucket
-from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.postgres.standby import flush_wal, is_standby
+from tiering.stores.postgres.connection import fetch
+from tiering.stores.postgres.standby import RegionPostgres, flush_wal, is_standby
 
 _Check = tuple[str, Callable[[], str | None]]
 """The name of the thing being checked, and a function that returns or raises its problem."""
@@ -43,7 +43,30 @@ def complete_plan(regions: Mapping[str, RegionSettings], lease: RegionLease, pla
         # A guard cannot fence the stores that a person promotes.
         plan = replace(plan, is_guarded=False)
     obstacles = find_obstacles(regions, lease, plan.old, plan.to, is_planned=plan.is_planned)
-    return replace(plan, refusals=tuple(map(": ".join, obstacles)), manual=manual_stores(regions[plan.to]))
+    plan = replace(plan, refusals=tuple(map(": ".join, obstacles)), manual=manual_stores(regions[plan.to]))
+    if plan.old not in regions:
+        return plan
+
+    # Privileges are replicated, so the standbys can answer for an old region that is lost.
+    weaknesses = find_weak_fences(regions[plan.old], regions[plan.old if plan.is_planned else plan.to])
+    return replace(
+        plan,
+        weak_fences=tuple(f"{store}: {weakness}" for store, weakness in weaknesses.items() if weakness),
+        refusing=tuple(store for store, weakness in weaknesses.items() if not weakness),
+    )
+
+
+def find_weak_fences(region: RegionSettings, reachable: RegionSettings) -> dict[str, str | None]:
+    """Return why a client could get past the fence of each of a region's PostgreSQL servers, or None if it could not.
+
+    The servers of `reachable` are inspected, which is either that region or one with its standbys.
+    """
+    weaknesses = {}
+    for source, url in postgres_servers(reachable).items():
+        with suppress(errors.TieringError):  # the status and the other checks report it
+            fence = postgres_fence(region, source, url)
+            weaknesses[fence.name] = fence.weakness()
+    return weaknesses
 
 
 def find_obstacles(
@@ -102,7 +125,7 @@ def _check_files_writable(region: RegionSettings) -> None:
 
 
 def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_planned: bool) -> str | None:
-    with closing(Postgres(url, source)) as database:
+    with closing(RegionPostgres(url, source)) as database:
         with database.transaction("inspect", source, read_only=True) as connection:
             [(user, may_insert, is_fenced)] = fetch(connection, _TARGET)
 
@@ -134,7 +157,7 @@ def _check_secondary(url: SecretStr, is_planned: bool) -> str | None:
 def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str | None:
     if source not in postgres_servers(target):
         return "the other region has no replica of this server"
-    with closing(Postgres(url, source)) as database:
+    with closing(RegionPostgres(url, source)) as database:
         if is_standby(database):
             return "the server is a standby: resume or abort the failover to its region first"
 

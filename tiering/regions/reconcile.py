@@ -15,6 +15,7 @@ from tiering.context import load_policies
 from tiering.lifecycle import invalidate_cache
 from tiering.model.reconcile import Reconciled
 from tiering.model.regions import RegionPolicy
+from tiering.model.text import plural
 from tiering.regions.config import load_all_region_settings
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.opening import open_region_lake, open_stores
@@ -59,5 +60,7 @@ def reconcile_region(
                 declare_divergence(stores, f"{region} has become the primary")
             report(f"Not reconciled: {exc} Moves and the sweep wait until `tiering reconcile` has run in {region}.")
             return None
-    report(f"reconciled: {result.summary}")
+    # The application's own writes are not counted here, so the summary must not seem to be about them.
+    losses = f"; {plural(result.lost_rows, 'moved row')} could not be recovered" if result.losses else ""
+    report(f"reconciled the moved data: {plural(len(result.repairs), 'repair')}{losses}")
     return result

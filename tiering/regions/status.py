@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 from tiering import errors
-from tiering.model.regions import Picture, RegionPolicy, Role
+from tiering.model.regions import LeaseStatus, Picture, RegionPolicy, Role
 from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
 from tiering.regions.config import load_all_region_settings, open_lease
@@ -30,7 +30,7 @@ from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import read_role
+from tiering.stores.postgres.standby import RegionPostgres, read_role
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 
 BEATS = 60
@@ -53,7 +53,10 @@ def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str]
     if not only and (lease := open_lease(policy, load_all_region_settings(settings, policy), TTL)):
         with suppress(errors.TieringError):  # `doctor` and the failover check the witness
             if obstacle := lease.read_fencing_obstacle():
-                return replace(status, problems=(*status.problems, obstacle))
+                status = replace(status, problems=(*status.problems, obstacle))
+            if tenure := lease.current_tenure():
+                holder = LeaseStatus(tenure.region, tenure.epoch, tenure.is_revoked, tenure.silent_for.total_seconds())
+                status = replace(status, lease=holder)
     return status
 
 
@@ -102,7 +105,7 @@ def _region_probes(region: RegionSettings, exit_stack: ExitStack) -> Probes:
     probes: dict[str, Callable[[], StoreObservation | None]] = {}
     for source, url in postgres_servers(region).items():
         name = f"postgresql/{source}"
-        database = exit_stack.enter_context(closing(Postgres(url, name)))
+        database = exit_stack.enter_context(closing(RegionPostgres(url, name)))
         probes[name] = partial(_inspect_postgres, name, database, open_promoter(region, source))
     for source, url in mongo_servers(region).items():
         name = f"mongodb/{source}"

@@ -25,7 +25,7 @@ from tiering.regions.stores.fence import ManualFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import flush_wal, replayed_lsn
+from tiering.stores.postgres.standby import RegionPostgres, flush_wal, replayed_lsn
 
 At = TypeVar("At")
 
@@ -62,13 +62,13 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
         replicas = postgres_servers(target)
         for source, url in postgres_servers(primary).items():
             name = f"postgresql/{source}"
-            standby = exit_stack.enter_context(closing(Postgres(replicas[source], name)))
+            standby = exit_stack.enter_context(closing(RegionPostgres(replicas[source], name)))
             write_fence = postgres_fence(primary, source, url)
             fence[name] = write_fence.block_writes
             if isinstance(write_fence, ManualFence):
                 manual[name] = write_fence.is_set
             if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
-                drain[name] = partial(_drain_postgres, Postgres(url, name), standby)
+                drain[name] = partial(_drain_postgres, RegionPostgres(url, name), standby)
 
         # Only ElastiCache needs a fence. In a shared cluster, CLUSTER FAILOVER stops the writes itself.
         if primary.redis_url and open_elasticache(primary):

@@ -23,7 +23,7 @@ from tests.support.setups.flow_runs import answered, artifact, environment, upst
 from tests.support.setups.two_regions import open_regions
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.model.regions import Step
+from tiering.model.regions import Step, describe_uncounted
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate_rules
 from tiering.monitor.plan.notices import Notification
@@ -39,6 +39,9 @@ EAST = "us-east-1"
 WEST = "us-west-2"
 WITNESS = "eu-west-1"
 REGIONS = f"regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}"
+OUTCOME = "reconciled: the stores agree. That covers only moved data. " + describe_uncounted(
+    EAST, ["postgresql/main", "mongodb/main"]
+)
 
 
 @pytest.fixture
@@ -96,7 +99,7 @@ def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:
     assert state.is_cancelled(), state.message
     assert one.lease.current_tenure() is None
     state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
-    assert state.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"
+    assert state.message == f"{WEST} has replaced {EAST}, approved by Ada; {OUTCOME}"
     assert getattr(one.lease.current_tenure(), "region", "") == WEST
     assert state.result().epoch == 1
     graph = upstream_tasks(state, 12)
@@ -153,7 +156,7 @@ def test_killed_failover_resumes_without_a_second_approval(lost: Settings) -> No
     with suppress(Killed), open_candidate(lost, policy, WEST) as candidate:
         one.run(one.plan(), candidate, "Grace", datetime.now(UTC))
     state = failover(WEST, return_state=True)
-    assert state.message == f"{WEST} has replaced {EAST}, approved by Grace; reconciled: the stores agree"
+    assert state.message == f"{WEST} has replaced {EAST}, approved by Grace; {OUTCOME}"
     # That failover is complete, so its approval does not apply to a new one.
     assert answered(lambda: failover(WEST, return_state=True), lambda phrase: None).is_cancelled()
 
@@ -184,4 +187,4 @@ def test_failover_is_approved_after_two_lease_renewals(
     lost: Settings, prefect_environment: dict[str, str], worker_project: Path, tmp_path: Path
 ) -> None:
     ended = approve_late(prefect_environment, worker_project, tmp_path, "failover/on-demand", {"to": WEST})
-    assert ended.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"
+    assert ended.message == f"{WEST} has replaced {EAST}, approved by Ada; {OUTCOME}"

@@ -44,6 +44,12 @@ def test_lag_is_the_age_of_the_oldest_missing_heartbeat(behind: int) -> None:
     assert abs(lag - (behind - 1) * SECOND) <= SECOND
 
 
+def test_heartbeats_from_before_a_failover_do_not_count_as_lag() -> None:
+    first = first_beat("after the failover", NOW + 900 * SECOND)
+    second = next_beat(first, first.at + SECOND)
+    assert replica_lag([*BEATS[-9:], first], [*BEATS[-9:], first, second], second.at + SECOND) == SECOND
+
+
 def test_heartbeat_interval_does_not_count_as_lag() -> None:
     minutes = beats(30, timedelta(minutes=1))
     assert replica_lag(minutes, minutes, NOW + 50 * SECOND) == timedelta(0)

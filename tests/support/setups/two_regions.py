@@ -63,7 +63,7 @@ def open_regions() -> Iterator[TwoRegions]:
                 client["trading"]["users"].create_index("name", unique=True)
             start_embedded_regions(east, POLICY, env)
             settings = load_settings(env)
-            policies = parse_policies(RULES, "p.yaml")
+            policies = parse_policies(file.read_text(), "p.yaml")
             with open_stores(settings, policies) as stores, HeartbeatWriter(open_beat_ledgers(stores)):
                 yield TwoRegions(east, RegionStack(east, WEST), settings, env)
     finally:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tiering.model.regions import FENCED, AbortPlan, Picture, Role
+from tiering.model.regions import FENCED, READ_ONLY, AbortPlan, Picture, Role
 from tiering.regions.plan.status import DATABASES
 
 
@@ -67,10 +67,11 @@ def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: s
     # A fenced primary also has the role COPY. Only `why_not` distinguishes it from a standby.
     for copy in (copy for region in status.regions for copy in region.copies if copy.store.startswith(DATABASES)):
         subject = f"{copy.store} in {copy.region}"
+        is_fenced = copy.why_not in (FENCED, READ_ONLY)
         if copy.region == old:
-            if copy.store.startswith("postgresql") and copy.role is Role.COPY and copy.why_not != FENCED:
+            if copy.store.startswith("postgresql") and copy.role is Role.COPY and not is_fenced:
                 refusals.append(f"{subject} is a standby: {remedy}")
-        elif copy.role is Role.PRIMARY or (copy.region == to and copy.why_not == FENCED):
+        elif copy.role is Role.PRIMARY or (copy.region == to and is_fenced):
             refusals.append(f"{subject} was promoted: {remedy}")
         elif copy.region == to and copy.store in requested_stores and copy.role is not Role.SILENT:
             refusals.append(f"{subject} may still be promoted by an earlier request: stop that server first")

@@ -81,15 +81,21 @@ def replica_lag(replica: Sequence[Beat], primary: Sequence[Beat], clock: datetim
     if not replica or not primary:
         return None
     last_beat = replica[-1]
-    if primary[-1].chain == last_beat.chain and last_beat.seq >= primary[-1].seq:
+
+    # A heartbeat of another chain is missing only if it is newer. Each failover starts a chain.
+    gap = [beat for beat in primary if _is_after(beat, last_beat)]
+    if not gap:
         return timedelta(0)
 
     # Only the primary's newest heartbeats were read. If the first missing one may be older than those, the replica's
     # last heartbeat stands in for it.
-    gap = [beat for beat in primary if beat.chain != last_beat.chain or beat.seq > last_beat.seq]
     is_next = gap[0].chain == last_beat.chain and gap[0].seq == last_beat.seq + 1
     since = gap[0].at if is_next or len(gap) < len(primary) else last_beat.at
     return max(timedelta(0), clock - since)
+
+
+def _is_after(beat: Beat, other: Beat) -> bool:
+    return beat.seq > other.seq if beat.chain == other.chain else beat.at > other.at
 
 
 def _takes_writes(stores: Sequence[StoreObservation]) -> bool:

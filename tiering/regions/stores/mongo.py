@@ -101,6 +101,20 @@ class RegionMembers:
         """Return why the configured MongoDB user could not block writes on the members, or None if it could."""
         return denial_reason(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
 
+    def weakness(self) -> str | None:
+        """Return None, because no client can write to a replica set without a primary."""
+        return None
+
+    def is_blocking(self) -> bool:
+        """Return whether the region has electable members but no primary, as after `block_writes`."""
+        members = list(filter(self.has_remote_members, self._reachable_members()))
+        is_electable = any(member.hello.get("secondary") and not member.hello.get("passive") for member in members)
+        return is_electable and not any(member.hello.get("primary") for member in members)
+
+    def is_open(self) -> bool:
+        """Return whether a member is the primary, which happens when it restarts after `block_writes`."""
+        return any(member.is_primary and self.has_remote_members(member) for member in self._reachable_members())
+
     def block_writes(self) -> None:
         """Block writes in this region by stepping down the primary and freezing the other members.
 

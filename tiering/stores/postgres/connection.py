@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import psycopg2
@@ -27,6 +27,7 @@ from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
 from tiering.stores.postgres.liveness import SILENCE_SETTINGS, hold_session, limit_blocking, release_session
 from tiering.stores.postgres.pool import ConnectionPool
+from tiering.stores.postgres.refusal import REFUSAL
 from tiering.stores.postgres.startup import REJECTED_OPTIONS, open_session
 from tiering.stores.postgres.urls import parse_url
 
@@ -220,6 +221,9 @@ def _classify_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
                 "PostgreSQL", operation, subject, detail, "Grant the role CONNECT on the database."
             )
             return error.with_summary("The PostgreSQL role lacks a privilege.")
+        if REFUSAL in detail:
+            cause = "the server refuses connections because it is fenced: its region may not accept writes"
+            return errors.StoreUnavailable(operation, subject, cause, "To find the primary, run `tiering regions`.")
         if REJECTED_OPTIONS in detail:
             return errors.SettingsError(
                 operation, subject, detail, "For this operation, connect directly to the server, not to a pooler."
@@ -283,8 +287,10 @@ class Postgres:
 
     def _connect_once(self) -> Connection:
         defaults = {"connect_timeout": 5, "application_name": "tiering", **KEEPALIVES}
+        return self._open_session(defaults | parse_url(self.url, self.name))
+
+    def _open_session(self, parameters: Mapping[str, Any]) -> Connection:
         version = {"tiering.ledger_version": str(LEDGER_VERSION)}  # see refuse_older_program in ledger_2.sql
-        parameters = defaults | parse_url(self.url, self.name)
         connection = open_session(parameters, STARTUP_SETTINGS | version, self._track_session, _AFTER_LOGIN)
         connection.fence = self.fence
         return connection

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any
 
+import psycopg2
+from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering import errors
 from tiering.model.backup import lsn_number, lsn_text
-from tiering.model.regions import FENCED, Role
+from tiering.model.regions import FENCED, READ_ONLY, Role
 from tiering.model.secret import part_of
 from tiering.process.waiting import wait_while
 from tiering.stores.operators.port import Promoter, not_promoted_on
-from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.urls import member_urls
+from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
+from tiering.stores.postgres.refusal import REFUSAL, open_past_fence
+from tiering.stores.postgres.urls import member_urls, parse_url
 
 PROMOTE_SECONDS = 60
 POLL_SECONDS = 0.1
@@ -57,6 +63,14 @@ SELECT coalesce(pg_last_xact_replay_timestamp(), pg_postmaster_start_time())
 WHERE NOT pg_is_in_recovery() AND pg_last_wal_receive_lsn() IS NOT NULL AND NOT EXISTS (
     SELECT FROM pg_settings WHERE name ~ '^recovery_(min_apply_delay|target_(lsn|name|time|xid))$'
        AND setting NOT IN ('', '0'))"""
+
+
+class RegionPostgres(Postgres):
+    """A connection pool that also reaches a fenced server, in order to inspect, drain or promote it."""
+
+    @override
+    def _open_session(self, parameters: Mapping[str, Any]) -> Connection:
+        return open_past_fence(super()._open_session, parameters)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +112,22 @@ def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Rol
     if in_recovery:
         problem = _promotion_obstacle(database, promoter) or ""
     elif is_fenced:
-        problem = FENCED
+        problem = FENCED if refuses_writer(database.url, database.name) else READ_ONLY
     return Role.COPY if in_recovery or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
+
+
+def refuses_writer(url: SecretStr, name: str) -> bool:
+    """Try to begin a READ WRITE transaction as an application would, and return whether the fence has prevented it."""
+    with map_errors("test the fence of", name):
+        try:
+            connection = psycopg2.connect(**{"connect_timeout": 5, **parse_url(url, name)})
+        except psycopg2.OperationalError as exc:
+            if REFUSAL in str(exc):
+                return True
+            raise
+        with closing(connection):
+            execute(connection, "SET TRANSACTION READ WRITE")
+    return False
 
 
 def _promotion_obstacle(database: Postgres, promoter: Promoter | None) -> str | None:
