@@ -16,20 +16,22 @@ from pathlib import Path
 from deployments.runtime.bringup import MANUAL_COMMANDS, list_manual_services
 from tiering.backup import sources_of
 from tiering.embedded import inherited_environment
-from tiering.errors import BadArgument, SettingsError
+from tiering.errors import BadArgument, PolicyError, SettingsError
 from tiering.launch import command_of
 from tiering.model.backup import StoreName
+from tiering.regions import read_regions
 from tiering.settings import load_settings, read_variables
 
 ENVIRONMENT_FILE = "/etc/default/tiering"
 MAIN_UNIT = "tiering.service"
+GUARD_UNIT = "tiering-guard.service"
 UNIT_NAMES = {"postgresql-log": "tiering-wal", "mongodb-log": "tiering-oplog", "heartbeat": "tiering-heartbeat"}
 
 UNIT = """\
 [Unit]
 Description={description}
 Wants={wants}
-After=network-online.target
+{order}
 RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
@@ -40,10 +42,7 @@ WorkingDirectory={project}
 Environment={path}
 EnvironmentFile={environment_file}
 ExecStart={command}{after_stop}
-Restart=on-failure
-RestartSec=15
-# Only the main process gets SIGTERM; `up` stops the workers before their databases. 130: stopped during startup.
-KillMode=mixed
+{restart}
 TimeoutStopSec=300
 SuccessExitStatus=130
 # A flow run that is killed for its memory must not stop the databases.
@@ -53,6 +52,23 @@ LimitNOFILE=65536
 [Install]
 WantedBy=multi-user.target
 """
+
+ORDER = "After=network-online.target"
+GUARD_ORDER = """\
+# Not after network-online.target: the guard must fence a replaced primary that boots while the network is down.
+After=network.target
+Before=postgresql.service patroni.service mongod.service"""
+
+RESTART = """\
+Restart=on-failure
+RestartSec=15
+# Only the main process gets SIGTERM; `up` stops the workers before their databases. 130: stopped during startup.
+KillMode=mixed"""
+GUARD_RESTART = """\
+Restart=always
+RestartSec=1
+# The guard's second process must outlive it. That process blocks writes unless a new guard renews the lease.
+KillMode=process"""
 
 MAIN_START = """\
 # `systemctl start` waits for `up`, and fails if that fails. `up` bounds its own waits.
@@ -90,6 +106,10 @@ def _list_service_commands(stack_dir: Path) -> dict[str, list[str]]:
             commands |= {f"{UNIT_NAMES[service]}-{source}.service": [*words, "--source", source] for source in sources}
         else:
             commands[f"{UNIT_NAMES[service]}.service"] = words
+    with suppress(SettingsError, PolicyError):
+        regions = read_regions(load_settings())
+        if regions and regions.lease():
+            commands[GUARD_UNIT] = ["guard"]
     return commands
 
 
@@ -133,7 +153,10 @@ def write_unit(
             raise BadArgument("write a systemd unit for", repr(text), cause, "Use another directory.")
     arguments = ["-P", "-m", "tiering.cli", *(command or ["up", "--foreground", "--dir", str(stack_dir)])]
     on_stop = command_of("deployments.runtime.unit_status", str(stack_dir))[1:]
+    is_guard = list(command) == ["guard"]
     return UNIT.format(
+        order=GUARD_ORDER if is_guard else ORDER,
+        restart=GUARD_RESTART if is_guard else RESTART,
         start="Type=exec" if command else MAIN_START,
         # The monitor reports a stopped archiver, but nothing reports the unit in which the monitor runs.
         after_stop="" if command else f"\nExecStopPost={_join_command(python, on_stop)}",

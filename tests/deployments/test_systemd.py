@@ -74,6 +74,21 @@ def test_each_service_that_up_does_not_start_gets_a_unit(tmp_path):
     assert list_commands(site).keys() == {"tiering", *commands} - {"tiering-heartbeat"}
 
 
+def test_a_region_gets_a_unit_for_the_guard_that_spares_its_watchdog(tmp_path):
+    site = Installation(tmp_path)
+    site.set_policy()
+    s3 = "TIERING_S3_URL=http://127.0.0.1:4\nTIERING_S3_ACCESS_KEY=a\nTIERING_S3_SECRET_KEY=b\n"
+    (tmp_path / ".env").write_text(OWN_SERVERS.replace("TIERING_S3_URL=http://127.0.0.1:4\n", s3))
+    assert "tiering-guard" not in list_commands(site)
+
+    (tmp_path / ".env.eu-west-1").write_text(s3)
+
+    assert list_commands(site)["tiering-guard"] == "guard"
+    lines = (tmp_path / "units" / "tiering-guard.service").read_text().splitlines()
+    assert {"KillMode=process", "Restart=always"} <= set(lines)
+    assert "After=network-online.target" not in lines
+
+
 @covers("deployments/runtime/systemd.py:save_units")
 def test_a_saved_unit_names_its_directory_exactly(tmp_path):
     for text in filter(str.isprintable, TEXTS.values()):

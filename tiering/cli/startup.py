@@ -109,8 +109,8 @@ def systemd_unit(
     """Generate the systemd units that start Tiering at boot.
 
     The unit tiering.service runs `tiering up --foreground` in the current directory, as the current user. It starts
-    further units for any archiver or heartbeat that `tiering up` does not run itself. Without --into, the command
-    prints only tiering.service. See docs/reference/operation.md#running-unattended.
+    further units for any archiver, heartbeat or guard that `tiering up` does not run itself. Without --into, the
+    command prints only tiering.service. See docs/reference/operation.md#running-unattended.
 
     Examples:
         tiering systemd --into units
