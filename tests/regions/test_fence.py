@@ -11,7 +11,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.regions.test_guard import config_of, running_guard
+from tests.regions.guards import config_of, running_guard
 from tests.support.setups.postgres_cluster import PASSWORD, postgres_cluster
 from tests.support.wait import wait_until
 from tiering import errors

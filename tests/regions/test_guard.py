@@ -9,68 +9,24 @@ import signal
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import psycopg2
 import pytest
 
+from tests.regions.guards import EAST, OPEN, SHUT, WEST, config_of, lease_in, running_guard
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard, _await_other_guard, uptime_seconds
+from tiering.regions.guard import FencingWatchdog, LeaseGuard, _await_other_guard, uptime_seconds
 from tiering.regions.lease import RegionLease
-from tiering.regions.stores.fence import PostgresFence, WriteFence
-from tiering.regions.stores.witness import PlainRecords
+from tiering.regions.stores.fence import PostgresFence
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)
-EAST = "us-east-1"
-WEST = "us-west-2"
-OPEN = "open"
-SHUT = "shut"
-
-
-@dataclass(frozen=True)
-class FileFence(WriteFence):
-    """A reference fence: a file records whether the region may write.
-
-    As in PostgreSQL, fencing defeats a process that was paused while it lifted the fence: it holds the replaced file.
-    """
-
-    file: Path
-    name: str = "file"
-
-    def block_writes(self) -> None:
-        replacement = self.file.with_suffix(f".{os.getpid()}")
-        replacement.write_text(SHUT)
-        replacement.replace(self.file)
-
-    def is_blocking(self) -> bool:
-        return self.file.exists() and self.file.read_text() == SHUT
-
-    def allow_writes(self, confirm) -> None:
-        self.file.touch()
-        with self.file.open("r+") as session:
-            confirm()
-            session.write(OPEN)
-
-
-def lease_in(directory: Path, ttl: timedelta = timedelta(seconds=8)) -> RegionLease:
-    places = {name: PlainRecords(DirectoryObjects(directory / name)) for name in (EAST, WEST)}
-    return RegionLease(PlainRecords(DirectoryObjects(directory / "witness")), places, ttl)
-
-
-def config_of(directory: Path, region: str = EAST, fence_after: float = 4.0) -> GuardConfig:
-    def report(text: str) -> None:
-        with (directory / f"{region}.log").open("a") as log:
-            log.write(text + "\n")
-
-    fences = [FileFence(directory / f"{region}.fence")]
-    times = {"renew_every": timedelta(seconds=0.2), "fence_after": timedelta(seconds=fence_after)}
-    return GuardConfig(region, region == EAST, lease_in(directory), fences, report, **times)
 
 
 def state(directory: Path, region: str = EAST) -> str:
@@ -229,19 +185,6 @@ def test_a_guard_that_starts_without_the_witness_asks_the_other_regions(tmp_path
 
     assert [guard.state == "primary" for guard in guards] == [not is_revoked, False]
     assert state(tmp_path) == (SHUT if is_revoked else OPEN)
-
-
-@contextmanager
-def running_guard(config: GuardConfig) -> Iterator[LeaseGuard]:
-    guard = LeaseGuard(config, lambda _: None)
-    stop = threading.Event()
-    thread = threading.Thread(target=guard.run, args=(stop,))
-    thread.start()
-    try:
-        yield guard
-    finally:
-        stop.set()
-        thread.join()
 
 
 def test_the_holder_of_the_lease_lifts_a_fence_that_another_process_has_set(tmp_path: Path) -> None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import shutil
 import socket
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pytest
 from pydantic import SecretStr
 from pymongo import MongoClient
-from pymongo.errors import DuplicateKeyError, NotPrimaryError, PyMongoError
+from pymongo.errors import DuplicateKeyError, NotPrimaryError
 
+from tests.regions.mongo_writes import assert_cut_stops_replication, orders, replicates, write
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.mongo import EmbeddedMongo
@@ -44,22 +45,6 @@ def regions(tmp_path_factory):
         yield east, west
 
 
-def write(stack, name):
-    with MongoClient(stack.mongo.url("trading"), w="majority") as client:
-        client.trading.orders.insert_one({"_id": name})
-
-
-def orders(server):
-    with suppress(PyMongoError), MongoClient(server.url("trading")) as client:
-        return set(client.trading.orders.distinct("_id"))
-    return set()
-
-
-def replicates(primary, secondary, name):
-    write(primary, name)
-    wait_until(lambda: name in orders(secondary.mongo), f"{name!r} to be replicated")
-
-
 def members(stack):
     return closing(RegionMembers(SecretStr(stack.mongo.url("trading")), "mongodb/main"))
 
@@ -72,15 +57,6 @@ def taken(port):
         holder.bind(("127.0.0.1", port))
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         yield
-
-
-def assert_cut_stops_replication(primary, secondary, name):
-    """Write while the link is cut. Only the secondary's own heartbeats fail: they show that the cut has taken hold."""
-    secondary.link.change(is_cut=True)
-    with secondary.mongo.connect_as_member() as client:
-        wait_until(lambda: not all(one["health"] for one in client.admin.command("replSetGetStatus")["members"]))
-    write(primary, name)
-    assert name not in orders(secondary.mongo)
 
 
 def test_secondary_that_fell_off_the_oplog_is_resynced(regions):
