@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix oldest newest lowest engines arm64 client installed compose image kubernetes clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak regions scale matrix oldest newest lowest engines arm64 client installed compose image kubernetes clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -44,6 +44,10 @@ DEADLINE ?=
 MINUTES ?= 20
 # If set, `make soak` runs on replicated databases, with switchovers, failovers and elections.
 CLUSTER ?=
+# For `make regions`: the number of seeds, the policy's `decide`, and further options (OPTIONS=--help lists them).
+SEEDS ?= 20
+DECIDE ?= person
+OPTIONS ?=
 # For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: the lifecycle).
 GB ?= 20
 DIR ?= /var/tmp
@@ -172,6 +176,13 @@ soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
 	exec $(PY) -m tests.suites.soak --minutes $(MINUTES) $(if $(CLUSTER),--cluster)
+
+# The shell is the first process of a new pid namespace, so every server ends with it.
+regions: $(TEST_STAMP) ## partition and fail over regions on separate hosts; needs root (SEEDS=20, SEED=n, DECIDE=automatic, FULL=1)
+	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
+	$(VENV)/bin/tiering servers install >/dev/null
+	exec unshare --net --pid --mount-proc --kill-child bash -c '"$$@"; exit' regions $(PY) -m tests.faults.regions.hosts \
+	  --seeds $(SEEDS) --decide $(DECIDE) $(if $(FULL),--full) $(OPTIONS)
 
 scale: $(TEST_STAMP) ## measure the lifecycle on a database of GB=20 (DIR=path, ONLY=operations); writes build/scale.json
 	@$(VENV)/bin/tiering servers install >/dev/null

@@ -1,0 +1,107 @@
+"""Read all tiers and a restored backup of each database, and give them to the checker."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+
+import psycopg2
+from pymongo import MongoClient
+
+from tests.faults.regions.hosts.checker import MONGODB, POSTGRESQL, STORES, History, check_contents, check_restore
+from tests.faults.regions.hosts.clients import OLD_ROWS
+from tests.faults.regions.hosts.host import PASSWORD, Host, Stuck, wait_for
+from tests.faults.regions.hosts.operations import Operator
+from tests.faults.regions.hosts.schedule import DATASETS
+from tiering.embedded.binaries import find_mongod, find_postgres_bin
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop_process
+
+RESTORE_ATTEMPTS = 5
+
+
+def audit(operator: Operator, since: float, random: Random | None) -> list[str]:
+    """Check the tiers, and a restore to the time of a random surviving write after `since`, or else to the end."""
+    primary = operator.primary
+    primary.tiering("run", "--yes").result()  # it resumes the interrupted moves
+    ended = time.time()
+    hot_ids = _read_hot_ids(primary)
+    queries = {store: primary.tiering("query", f"SELECT id FROM {DATASETS[store]}") for store in STORES}
+    problems = []
+    for store in STORES:
+        ids = [row[0] for row in queries[store].result()["rows"]]
+        operator.await_writes()  # an insert that the query has seen is now in the history
+        history = _until(operator.history, ended, set(ids))
+        problems += check_contents(history, store, ids)
+
+        surviving = set(ids)
+        writes = [write for write in history.writes if write.store == store and write.client != OLD_ROWS]
+        times = [write.ended for write in writes if write.id in surviving and since < write.began < ended - 2]
+        at = random.choice(times) if random and random.random() < 0.7 else ended
+        operator.log(f"restore {store} to {datetime.fromtimestamp(at, UTC):%H:%M:%S.%f}")
+        restored = _restore(primary, store, at)
+        problems += check_restore(writes, surviving, restored, at)
+
+        # Which old rows a database had is only known for the end, when no move was running.
+        old_ids = {write.id for write in history.writes if write.client == OLD_ROWS}
+        if at == ended and (different := (restored ^ hot_ids[store]) & old_ids):
+            problems.append(f"a restore of {store} differs from the primary in {len(different)} old rows")
+    return problems
+
+
+def _until(history: History, ended: float, seen: set[int]) -> History:
+    writes = [write for write in history.writes if write.ended < ended or write.id in seen]
+    return History(writes, history.switches, history.boots, history.deleted)
+
+
+def _read_hot_ids(host: Host) -> dict[str, set[int]]:
+    with host.mongo_admin() as client:
+        documents = set(client.shop.clicks.distinct("_id"))
+    return {POSTGRESQL: {row[0] for row in host.sql("SELECT id FROM events", user="app")}, MONGODB: documents}
+
+
+def _restore(primary: Host, store: str, at: float) -> set[int]:
+    """Restore a database to a server on the clients' host, and return its ids."""
+    directory = primary.directory.parent / "restored"
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700)
+    chown_to_nobody([directory])
+    log = primary.logs / f"restored-{store}.log"
+    environment = bare_environment(directory)
+    if store == POSTGRESQL:
+        _run_restore(primary, store, at, directory)
+        words = [find_postgres_bin() / "postgres", "-D", directory, "--listen_addresses=127.0.0.1"]
+        server = spawn(ServerCommand(store, words, log, environment, directory, unprivileged=True))
+    else:
+        words = [find_mongod(), "--quiet", "--bind_ip_all", "--nounixsocket", f"--dbpath={directory}"]
+        server = spawn(ServerCommand(store, words, log, environment, directory))
+    try:
+        if store == POSTGRESQL:
+            return {row[0] for row in wait_for(_read_restored_rows, "the restored server")}
+        with MongoClient("127.0.0.1") as client:
+            client.admin.command("ping")
+            _run_restore(primary, store, at, f"mongodb://{primary.address.removesuffix('2')}1/shop")
+            return set(client.shop.clicks.distinct("_id"))
+    finally:
+        stop_process(server, signal.SIGQUIT if store == POSTGRESQL else signal.SIGKILL, 10)
+
+
+def _run_restore(primary: Host, store: str, at: float, destination: Path | str) -> None:
+    target = datetime.fromtimestamp(at, UTC).isoformat()
+    for _ in range(RESTORE_ATTEMPTS):  # the archive may not have reached that time yet
+        command = primary.tiering("restore", "--store", store, "--to", target, "--into", destination).wait()
+        if command.read("code") == "0":
+            return
+        time.sleep(3)
+    raise Stuck(f"a restore of {store} to {target} was refused: {command.read('err')[-1500:]}")
+
+
+def _read_restored_rows() -> list[tuple[int]]:
+    with closing(psycopg2.connect(host="127.0.0.1", dbname="shop", user="app", password=PASSWORD)) as connection:
+        cursor = connection.cursor()
+        cursor.execute("SELECT id FROM events WHERE NOT pg_is_in_recovery()")
+        return cursor.fetchall()

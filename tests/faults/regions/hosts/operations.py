@@ -1,0 +1,125 @@
+"""What the operator of two regions does, following docs/optional/regions.md."""
+
+from __future__ import annotations
+
+import re
+import time
+from datetime import datetime
+
+from tests.faults.regions.hosts.checker import STORES, History, Switch
+from tests.faults.regions.hosts.clients import OLD_ROWS, start_clients
+from tests.faults.regions.hosts.host import Command, Host, Stuck, wait_for
+from tests.faults.regions.hosts.network import Network
+from tests.faults.regions.hosts.setup import FAILOVER_SECONDS, clone_postgres, set_up
+
+SERVICES = ("heartbeat", "mirror", "stream postgresql", "stream mongodb")
+CLIENTS_PER_REGION = 3
+
+
+class Operator:
+    """Runs the installation, and records each change of the primary region in the history."""
+
+    def __init__(self, network: Network, hosts: list[Host], decide: str) -> None:
+        self.network = network
+        self.primary, self.standby, self.witness = hosts
+        self.decide = decide
+        self.history = History()
+        self.jobs: list[Command] = []
+        self._announcements: set[str] = set()
+
+    def log(self, text: str) -> None:
+        print(f"  {time.strftime('%H:%M:%S', time.gmtime())} {text}", flush=True)
+
+    def install(self) -> None:
+        set_up(self.primary, self.standby, self.witness, self.decide)
+        self.primary.start_service("guard")
+        wait_for(lambda: "is the primary" in self.primary.services["guard"].read("err"), "the first lease")
+        self.standby.start_service("guard")
+        self.start_services()
+        for host in (self.primary, self.standby):
+            start_clients(self.history, host)
+        for store in STORES:
+            self.primary.tiering("backup", store, "--no-prove").result()
+        self.await_replicas()
+
+    def start_services(self) -> None:
+        for name in SERVICES:
+            if name not in self.primary.services:
+                self.primary.start_service(name)
+
+    def require_services(self) -> None:
+        for host in (self.primary, self.standby):
+            for name, service in host.services.items():
+                if not service.is_running():
+                    raise Stuck(f"`tiering {name}` has exited in {host.name}: {service.read('err')[-500:]}")
+
+    def await_replicas(self) -> None:
+        """Wait until the standby could take over."""
+        wait_for(lambda: self.primary.tiering("regions").wait().read("code") == "0", "healthy regions", pause=2)
+
+    def await_writes(self) -> str:
+        """Wait for a region in which every client's writes are acknowledged, and return its name."""
+        since = time.time()
+
+        def find_writer() -> str:
+            writes = [write for write in self.history.acknowledged(since) if write.client != OLD_ROWS]
+            for region in (self.primary.name, self.standby.name):
+                if len({write.client for write in writes if write.region == region}) == CLIENTS_PER_REGION:
+                    return region
+            return ""
+
+        return wait_for(find_writer, "a region accepts writes after the faults have ended", FAILOVER_SECONDS)
+
+    def switch_over(self) -> None:
+        """Hand over to the standby while both regions are healthy."""
+        began = time.time()
+        result = self._run_failover("failback") if self.standby.name == "east" else self._run_failover()
+        if result.get("uncounted"):
+            raise Stuck(f"a switchover of healthy regions was not planned: {result}")
+        self._record_switch(began, None)
+
+    def fail_over(self, began: float) -> None:
+        """Replace a primary that was lost at `began`, or wait until the standby's guard has done so."""
+        if self.decide == "person":
+            reached = self._run_failover()["reached"]
+        else:
+            announcement = wait_for(self._read_announcement, "an automatic failover", FAILOVER_SECONDS * 2)
+            self._announcements.add(announcement)
+            reached = re.findall(r"(\w+/main) up to (\S+ \S+Z)", announcement)
+        times = {store.partition("/")[0]: datetime.fromisoformat(at).timestamp() for store, at in reached if at}
+        self._record_switch(began, times or None)
+
+    def rejoin(self) -> None:
+        """Turn the replaced region into a standby."""
+        for name in SERVICES:
+            self.standby.stop_service(name)
+        self.finish_jobs()
+        if self.history.switches[-1].reached is not None:
+            self.standby.erase_server("mongo")
+            self.standby.start_mongo()
+        self.standby.erase_server("postgres")
+        clone_postgres(self.primary, self.standby)
+        self.await_replicas()
+        self.log(f"{self.standby.name} is a standby again")
+
+    def finish_jobs(self) -> None:
+        """Wait for the moves and backups, which may fail during a fault."""
+        while self.jobs:
+            self.jobs.pop().wait()
+
+    def _run_failover(self, *command: str) -> dict:
+        words = command or ("failover", "--to", self.standby.name)
+        phrase = f"{self.standby.name} replaces {self.primary.name}"
+        return self.standby.tiering(*words, "--approve", "operator", "--confirm", phrase).result()
+
+    def _read_announcement(self) -> str:
+        log = self.standby.services["guard"].read("err")
+        match = re.search(r"(?s).*(\bhas replaced [^\n]*)(.*)", log)
+        is_finished = match and match[1] not in self._announcements and "reconciled" in match[2]
+        return match[1] if is_finished else ""
+
+    def _record_switch(self, began: float, reached: dict[str, float] | None) -> None:
+        self.history.switches.append(Switch(self.primary.name, self.standby.name, began, time.time(), reached))
+        self.primary, self.standby = self.standby, self.primary
+        self.log(f"{self.primary.name} is the primary")
+        self.start_services()
