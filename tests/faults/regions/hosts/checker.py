@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -75,7 +76,7 @@ def writes_at_boot(history: History) -> set[Write]:
     """Return the writes that each server acknowledged in its first moments after a boot."""
     found = set()
     for region, booted_at in history.boots:
-        next_switch = min((switch.began for switch in history.switches if switch.began > booted_at), default=1e18)
+        next_switch = min((switch.began for switch in history.switches if switch.began > booted_at), default=math.inf)
         writes = [write for write in history.acknowledged() if booted_at < write.ended < next_switch]
         for store in STORES:
             own = [write for write in writes if (write.region, write.store) == (region, store)]
@@ -87,7 +88,7 @@ def writes_at_boot(history: History) -> set[Write]:
 def overlapping_writes(history: History) -> list[Write]:
     """Return the writes that a region began and acknowledged after its successor had acknowledged one."""
     terms = [(0.0, "east"), *((switch.began, switch.to) for switch in history.switches)]
-    ends = [*(began for began, _ in terms[1:]), 1e18]
+    ends = [*(began for began, _ in terms[1:]), math.inf]
     found = []
     for (began, primary), ended in zip(terms, ends, strict=True):
         writes = [write for write in history.acknowledged(began) if write.ended < ended]
@@ -116,10 +117,11 @@ def check_contents(history: History, store: str, ids: Iterable[int]) -> list[str
 
 def _is_reported(history: History, write: Write) -> bool:
     for switch in history.switches:
+        if switch.reached is None or write.region != switch.old:
+            continue
         returns = [later.began for later in history.switches if later.to == switch.old and later.began > switch.began]
-        if switch.reached is not None and write.region == switch.old:
-            if switch.reached[write.store] <= write.ended < min(returns, default=1e18):
-                return True
+        if switch.reached[write.store] <= write.ended < min(returns, default=math.inf):
+            return True
     return False
 
 
