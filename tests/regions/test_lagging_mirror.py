@@ -74,3 +74,9 @@ def test_a_failover_keeps_the_rows_whose_objects_were_not_mirrored(east, tmp_pat
     west.ok("fsck", "--deep", "--at", NOW)
     west.move("news", "warm-to-cold")
     assert west.count("news") == 20
+
+    assert "The new primary has the writes to postgresql/main up to " in done.err
+    with (east.directory / "deployments" / "policies.yaml").open("a") as policy:
+        policy.write("strict_exit_codes: true\n")
+    repeated = east.tiering("failover", "--to", WEST, "--approve", "test", "--confirm", phrase, "--json")
+    assert (repeated.code, repeated.json["uncounted"]) == (3, ["postgresql/main", "mongodb/main"])

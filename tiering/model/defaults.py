@@ -27,7 +27,8 @@ class Defaults:
 
     Attributes:
         age_from: None if the policy does not choose. Ages then count from the newest row.
-        strict_exit_codes: Whether `up` fails if a service does not start, and `doctor` if an alert fires.
+        strict_exit_codes: Whether `up` fails if a service does not start, `doctor` if an alert fires, and `failover` if
+            it may have lost rows or writes.
         automatic_setup: Whether `install` sets up the backups, and `up` runs the WAL archiver and the heartbeat also on
             the user's own servers.
         separate_holds: Whether legal holds with the same start and different reasons are lifted separately.

@@ -295,6 +295,17 @@ class Switch:
     warnings: tuple[str, ...] = ()
     uncounted: tuple[str, ...] = ()
 
+    @property
+    def is_lossless(self) -> bool:
+        """Whether it is known that neither the applications' writes nor moved rows were lost."""
+        return not self.uncounted and self.reconciled is not None and not self.reconciled.losses
+
+
+def describe_reached(reached: Sequence[tuple[str, datetime | None]], stores: Sequence[str]) -> str:
+    """Say up to which time each of these databases has all writes; empty if that is known for none."""
+    times = [f"{store} up to {format_time(at, TimeStyle.SECOND)}" for store, at in reached if at and store in stores]
+    return f"The new primary has the writes to {' and '.join(times)}." if times else ""
+
 
 def describe_uncounted(old: str, stores: Sequence[str]) -> str:
     """Say that a failover has lost an unknown number of writes to these databases; empty if there are none."""

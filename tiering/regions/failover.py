@@ -29,7 +29,7 @@ from tiering import errors
 from tiering.backup import BackupLease, hold_lease
 from tiering.backup.plan import first_beat
 from tiering.model.recovery import Beat
-from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan, describe_uncounted
+from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan, describe_reached, describe_uncounted
 from tiering.recovery import Notice, send_notification
 from tiering.regions.candidate import RETRY_SECONDS, Candidate, open_candidate, verify_writable
 from tiering.regions.config import load_all_region_settings, open_lease, read_region_policy
@@ -301,20 +301,21 @@ class FailoverRun:
         approver = str(journal.read("approved")["by"])
         is_drained = self._drained.get("is_drained", self._plan.is_planned)
         uncounted = () if is_drained else tuple(self._candidate.promote)
+        times = self._drained["reached"]
+        replica_times = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
 
         # The notification precedes its record, so a crash in between repeats it instead of losing it.
         if not journal.read("told"):
             approval = f"Approved by {approver}, epoch {journal.epoch}."
             text = f"{approval} Programs in that region use .env.{self._to} as their .env."
-            sentences = filter(None, [text, describe_uncounted(old_region, uncounted), *self._warnings])
+            losses = [describe_reached(replica_times, uncounted), describe_uncounted(old_region, uncounted)]
+            sentences = filter(None, [text, *losses, *self._warnings])
             failover.announce(f"{self._to} has replaced {old_region}", " ".join(sentences))
             journal.record_once("told", lambda: {"at": datetime.now(UTC).isoformat()})
         if not self._warnings:
             self._try_cache_step(self._candidate.settle)
         self._end_step(Step.TOLD)
 
-        times = self._drained["reached"]
-        replica_times = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
         seconds = tuple(failover.seconds.items())
         switch = Switch(self._to, old_region, journal.epoch, approver, replica_times, seconds)
         return replace(switch, warnings=tuple(self._warnings), uncounted=uncounted)

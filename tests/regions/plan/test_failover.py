@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 import pytest
 
 from tiering.backup.plan.heartbeat import first_beat
-from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
+from tiering.model.reconcile import Loss, Reconciled
+from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role, Switch
 from tiering.regions.plan.failover import automatic_refusals, plan_failover, refuse_if_lossy
 from tiering.regions.plan.status import StoreObservation, evaluate_regions
 
@@ -100,3 +101,11 @@ def test_database_without_a_heartbeat_never_takes_over_automatically(role: Role)
 
     assert refusals(StoreObservation("postgresql/main", Role.COPY, [first_beat("east", NOW)])) == []
     assert ["postgresql/main" in refusal for refusal in refusals(StoreObservation("postgresql/main", role))] == [True]
+
+
+def test_only_a_reconciled_switchover_without_lost_rows_is_lossless() -> None:
+    switch = Switch("west", "east", 2, "Ada", (), (), Reconciled((), (), ()))
+    assert switch.is_lossless
+    assert not replace(switch, uncounted=("mongodb/main",)).is_lossless
+    assert not replace(switch, reconciled=None).is_lossless
+    assert not replace(switch, reconciled=Reconciled((), (), (Loss("orders", "2026-01", 3, "lost"),))).is_lossless
