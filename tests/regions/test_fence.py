@@ -164,6 +164,6 @@ def test_a_server_that_starts_between_two_checks_of_the_guard_is_fenced(cluster,
     cluster.stop(cluster.primary)
     with running_guard(config):
         log = tmp_path / "us-west-2.log"
-        wait_until(lambda: log.exists() and "fence postgresql/main" in log.read_text(), "the first check to fail")
+        wait_until(lambda: log.exists() and "writes to postgresql/main" in log.read_text(), "the first check to fail")
         cluster.start(cluster.primary)
         wait_until(lambda: not writes(cluster))

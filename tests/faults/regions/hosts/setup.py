@@ -18,7 +18,7 @@ POLICY = """
 shop: {hot_to_warm: 3mo, warm_to_cold: 6mo, retention: 99y}
 datasets:
   events: {class: shop, table: public.events, time_column: at, key: [id], unit: 1mo}
-  clicks: {class: shop, collection: clicks, time_column: at, key: [_id], unit: 1mo, fields: {id: bigint}}
+  clicks: {class: shop, collection: clicks, time_column: at, key: [_id], unit: 1mo, fields: {id: long}}
 backup_strategy:
   postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}
   mongodb: {full: daily 02:00 UTC, log: continuous, retention: 7d}
@@ -74,7 +74,7 @@ def _create_postgres(host: Host) -> None:
     rules = [f"host {database} all all scram-sha-256\n" for database in ("all", "replication")]
     (host.directory / "postgres" / "pg_hba.conf").write_text("".join(rules))
     host.start_postgres()
-    wait_for(lambda: host.sql("SELECT", database="postgres"), "PostgreSQL's start")
+    wait_for(lambda: host.sql("SELECT 1", database="postgres"), "PostgreSQL's start")
     for statement in (
         f"CREATE ROLE tiering LOGIN REPLICATION PASSWORD '{PASSWORD}' IN ROLE pg_read_all_settings",
         f"CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'",
