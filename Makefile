@@ -181,7 +181,7 @@ soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and
 regions: $(TEST_STAMP) ## partition and fail over regions on separate hosts; needs root (SEEDS=20, SEED=n, DECIDE=automatic, FULL=1)
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
-	exec unshare --net --pid --mount-proc --kill-child bash -c '"$$@"; exit' regions $(PY) -m tests.faults.regions.hosts \
+	exec unshare --net --pid --mount-proc --kill-child bash -c '"$$@"; exit' regions $(PY) -m tests.suites.faults.regions.hosts \
 	  --seeds $(SEEDS) --decide $(DECIDE) $(if $(FULL),--full) $(OPTIONS)
 
 scale: $(TEST_STAMP) ## measure the lifecycle on a database of GB=20 (DIR=path, ONLY=operations); writes build/scale.json

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.faults.regions.hosts.checker import (
+from tests.suites.faults.regions.hosts.checker import (
     POSTGRESQL,
     History,
     Switch,

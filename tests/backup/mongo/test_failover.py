@@ -6,8 +6,8 @@ import pytest
 from pydantic import SecretStr
 
 from tests.backup.mongo.orders import MONGODB, ORDERS, now, write, write_archived
-from tests.faults.recovery.mongo_pitr import Archiver
 from tests.regions.mongo_writes import assert_cut_stops_replication, replicates
+from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.wait import wait_until
 from tiering import errors

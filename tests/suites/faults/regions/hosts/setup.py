@@ -8,10 +8,10 @@ from pathlib import Path
 
 from botocore.exceptions import ClientError
 
-from tests.faults.regions.hosts.host import PASSWORD, Host, wait_for
+from tests.suites.faults.regions.hosts.host import PASSWORD, Host, wait_for
 from tiering.embedded.state import generate_key
 
-GUIDE = Path(__file__).parents[4] / "docs/optional/regions.md"
+GUIDE = Path(__file__).parents[5] / "docs/optional/regions.md"
 FAILOVER_SECONDS = 90
 BACKUP_KEY = generate_key()
 POLICY = """

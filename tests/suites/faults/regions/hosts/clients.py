@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 import psycopg2
 from pymongo import MongoClient
 
-from tests.faults.regions.hosts.checker import MONGODB, POSTGRESQL, History, Write
-from tests.faults.regions.hosts.host import UNREACHABLE, Host
+from tests.suites.faults.regions.hosts.checker import MONGODB, POSTGRESQL, History, Write
+from tests.suites.faults.regions.hosts.host import UNREACHABLE, Host
 
 PAUSE_SECONDS = 0.4
 OLD_ROWS = "old rows"

@@ -6,11 +6,11 @@ import re
 import time
 from datetime import datetime
 
-from tests.faults.regions.hosts.checker import STORES, History, Switch
-from tests.faults.regions.hosts.clients import OLD_ROWS, start_clients
-from tests.faults.regions.hosts.host import Command, Host, Stuck, wait_for
-from tests.faults.regions.hosts.network import Network
-from tests.faults.regions.hosts.setup import FAILOVER_SECONDS, clone_postgres, set_up
+from tests.suites.faults.regions.hosts.checker import STORES, History, Switch
+from tests.suites.faults.regions.hosts.clients import OLD_ROWS, start_clients
+from tests.suites.faults.regions.hosts.host import Command, Host, Stuck, wait_for
+from tests.suites.faults.regions.hosts.network import Network
+from tests.suites.faults.regions.hosts.setup import FAILOVER_SECONDS, clone_postgres, set_up
 
 SERVICES = ("heartbeat", "mirror", "stream postgresql", "stream mongodb")
 CLIENTS_PER_REGION = 3

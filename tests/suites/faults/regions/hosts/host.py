@@ -25,7 +25,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tests.faults.regions.hosts.network import Network
+from tests.suites.faults.regions.hosts.network import Network
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_script
 from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, run_tool, spawn
 
@@ -127,9 +127,11 @@ class Host:
             service.stop(how)
 
     def start_s3(self) -> None:
-        words = [find_script("weed"), "-logtostderr", "mini", "-dir=s3", "-ip=127.0.0.1", "-ip.bind=0.0.0.0"]
+        # SeaweedFS's components talk through sockets in /tmp, which the hosts must not share.
+        words = ["unshare", "--mount", "sh", "-c", 'mount --bind . /tmp && cd /tmp && exec "$@"', "sh"]
+        words += [find_script("weed"), "-logtostderr", "mini", "-dir=s3", "-ip=127.0.0.1", "-ip.bind=0.0.0.0"]
         words += ["-webdav=false", "-admin.ui=false", "-master.telemetry=false", "-volume.max=5000"]
-        words += ["-s3.port.iceberg=0", "-s3.port.lance=0", "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]
+        words += ["-s3.port.iceberg=0", "-s3.port.lance=0"]
         self._start_server("s3", words, AWS_ACCESS_KEY_ID="tiering", AWS_SECRET_ACCESS_KEY=PASSWORD)
 
     def start_mongo(self) -> None:

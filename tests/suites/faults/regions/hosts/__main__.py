@@ -15,15 +15,15 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from tests.faults.regions.hosts.audit import audit
-from tests.faults.regions.hosts.checker import check_one_writer, overlapping_writes
-from tests.faults.regions.hosts.fork_server import SHORT_SECONDS
-from tests.faults.regions.hosts.host import Host, Stuck, start_fork_server
-from tests.faults.regions.hosts.network import Network
-from tests.faults.regions.hosts.operations import Operator
-from tests.faults.regions.hosts.schedule import Schedule
+from tests.suites.faults.regions.hosts.audit import audit
+from tests.suites.faults.regions.hosts.checker import check_one_writer, overlapping_writes
+from tests.suites.faults.regions.hosts.fork_server import SHORT_SECONDS
+from tests.suites.faults.regions.hosts.host import Host, Stuck, start_fork_server
+from tests.suites.faults.regions.hosts.network import Network
+from tests.suites.faults.regions.hosts.operations import Operator
+from tests.suites.faults.regions.hosts.schedule import Schedule
+from tests.suites.upgrade.releases import PROJECT, check_out
 from tests.support.seeds import choose_seed
-from tests.upgrade.releases import PROJECT, check_out
 from tiering.regions.guard import FENCE_AFTER
 
 STEPS = ("disturb", "restart_guard_and_lose_witness", "isolate_primary", "switch_primary_off", "switch_over")

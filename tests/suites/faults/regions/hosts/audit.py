@@ -13,11 +13,18 @@ from random import Random
 import psycopg2
 from pymongo import MongoClient
 
-from tests.faults.regions.hosts.checker import MONGODB, POSTGRESQL, STORES, History, check_contents, check_restore
-from tests.faults.regions.hosts.clients import OLD_ROWS
-from tests.faults.regions.hosts.host import PASSWORD, Host, Stuck, wait_for
-from tests.faults.regions.hosts.operations import Operator
-from tests.faults.regions.hosts.schedule import DATASETS
+from tests.suites.faults.regions.hosts.checker import (
+    MONGODB,
+    POSTGRESQL,
+    STORES,
+    History,
+    check_contents,
+    check_restore,
+)
+from tests.suites.faults.regions.hosts.clients import OLD_ROWS
+from tests.suites.faults.regions.hosts.host import PASSWORD, Host, Stuck, wait_for
+from tests.suites.faults.regions.hosts.operations import Operator
+from tests.suites.faults.regions.hosts.schedule import DATASETS
 from tiering.embedded.binaries import find_mongod, find_postgres_bin
 from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop_process
 

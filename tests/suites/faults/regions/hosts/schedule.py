@@ -8,10 +8,10 @@ import signal
 import time
 from random import Random
 
-from tests.faults.regions.hosts.checker import STORES
-from tests.faults.regions.hosts.clients import delete_row, insert_old_rows
-from tests.faults.regions.hosts.host import Host, Stuck
-from tests.faults.regions.hosts.operations import SERVICES, Operator
+from tests.suites.faults.regions.hosts.checker import STORES
+from tests.suites.faults.regions.hosts.clients import delete_row, insert_old_rows
+from tests.suites.faults.regions.hosts.host import Host, Stuck
+from tests.suites.faults.regions.hosts.operations import SERVICES, Operator
 
 DATASETS = {"postgresql": "events", "mongodb": "clicks"}
 _months = itertools.count()
