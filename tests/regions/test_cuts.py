@@ -46,6 +46,17 @@ def test_standby_that_requires_a_missing_synchronous_replica_cannot_take_over(ca
     wait_until(lambda: not failover.plan().refusals)
 
 
+def assert_returning_primary_is_kept(pair, failover):
+    """The primary renews its expired lease while the standby's guard is planning the failover."""
+    lease = failover.lease
+    renewals = []
+    failover.report = lambda _: renewals.append(lease.renew(lease.current_tenure()))
+    wait_until(lambda: lease.current_tenure().silent_for >= lease.ttl, "the lease's expiry")
+    assert take_over_if_due(pair.settings, failover) == ""
+    assert (renewals, lease.primary()) == ([True], pair.leader)
+    wait_until(lambda: lease.current_tenure().silent_for >= LIFE, "the end of the renewal")
+
+
 @pytest.mark.slow
 def test_automatic_failover_runs_unless_the_replica_is_behind(campaign):
     pair = campaign.pair
@@ -62,6 +73,7 @@ def test_automatic_failover_runs_unless_the_replica_is_behind(campaign):
     assert collect_status(pair.settings, POLICY).primary == pair.leader
     pair.stacks[pair.leader].kill("postgres")
     assert "was behind" in wait_until(lambda: take_over_if_due(pair.settings, failover(lag=-DAY)))
+    assert_returning_primary_is_kept(pair, failover(ttl=timedelta(seconds=10)))
     with pytest.raises(InterruptedError):
         take_over_if_due(pair.settings, failover(report=die))
     assert collect_status(pair.settings, POLICY).primary == ""

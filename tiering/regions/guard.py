@@ -515,5 +515,10 @@ def take_over_if_due(settings: Settings, failover: Failover) -> str:
     plan = failover.plan()
     if not is_begun and (reasons := automatic_refusals(failover.policy, plan, silent_since)):
         return "; ".join(reasons)
+
+    # Planning waits for the unreachable servers, and the primary may have returned meanwhile.
+    latest = failover.lease.current_tenure(failover.to)
+    if not is_begun and latest and latest.silent_for < failover.lease.ttl:
+        return ""
     run_switch(settings, failover, plan, approver, plan.phrase)
     return ""

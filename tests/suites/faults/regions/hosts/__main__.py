@@ -50,7 +50,7 @@ def passes(operator: Operator, name: str, steps: list[Callable[[], None]], rando
         problems = audit(operator, began, random)
     except Stuck as exc:
         problems = [str(exc)]
-    problems = check_one_writer(operator.history) + problems
+    problems = check_one_writer(operator.history) + operator.problems + problems
     verdict = "FAILED" if problems else "passed"
     print(f"{name} {verdict} in {time.time() - began:.0f} s", *problems, sep="\n  ", flush=True)
     return not problems

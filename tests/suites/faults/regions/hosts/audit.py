@@ -50,7 +50,11 @@ def audit(operator: Operator, since: float, random: Random | None) -> list[str]:
         times = [write.ended for write in writes if write.id in surviving and since < write.began < ended - 2]
         at = random.choice(times) if random and random.random() < 0.7 else ended
         operator.log(f"restore {store} to {datetime.fromtimestamp(at, UTC):%H:%M:%S.%f}")
-        restored = _restore(primary, store, at)
+        try:
+            restored = _restore(primary, store, at)
+        except Stuck as exc:
+            problems.append(str(exc))
+            continue
         problems += check_restore(writes, surviving, restored, at)
 
         # Which old rows a database had is only known for the end, when no move was running.

@@ -64,7 +64,7 @@ class Network:
             rules = [f"{rule} ipproto tcp dport {SERVER_PORTS}"]
         else:
             rules = [rule, f"from {self.addresses[target]} to {self.addresses[source]}"]
-        run_ip(*(f"rule add {rule} blackhole" for rule in rules if rule not in self._cuts))
+        run_ip(*(f"rule add priority 1 {rule} blackhole" for rule in rules if rule not in self._cuts))
         self._cuts += [rule for rule in rules if rule not in self._cuts]
 
     def isolate(self, name: str, *, is_one_way: bool = False) -> None:
@@ -73,12 +73,12 @@ class Network:
             self.cut(name, other, is_one_way=is_one_way)
 
     def heal(self) -> None:
-        run_ip(*(f"rule del {rule} blackhole" for rule in self._cuts))
+        run_ip(*("rule del priority 1" for _ in self._cuts))
         self._cuts = []
 
     def set_plugged(self, name: str, is_plugged: bool) -> None:
         """Connect or disconnect a host. Without a connection it is silent, also to the clients."""
-        run_ip(f"rule {'del' if is_plugged else 'add'} from {self.addresses[name]} blackhole")
+        run_ip(f"rule {'del' if is_plugged else 'add'} priority 2 from {self.addresses[name]} blackhole")
 
     def processes(self, name: str) -> list[int]:
         """Return the pids of the processes that run on a host."""

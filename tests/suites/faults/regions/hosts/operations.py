@@ -25,6 +25,7 @@ class Operator:
         self.decide = decide
         self.history = History()
         self.jobs: list[Command] = []
+        self.problems: list[str] = []
         self._announcements: set[str] = set()
 
     def log(self, text: str) -> None:
@@ -47,15 +48,24 @@ class Operator:
             if name not in self.primary.services:
                 self.primary.start_service(name)
 
-    def require_services(self) -> None:
+    def check_services(self) -> None:
+        """Report the services that have exited, and start them again."""
         for host in (self.primary, self.standby):
             for name, service in host.services.items():
                 if not service.is_running():
-                    raise Stuck(f"`tiering {name}` has exited in {host.name}: {service.read('err')[-500:]}")
+                    self.problems.append(f"`tiering {name}` has exited in {host.name}: {service.read('err')[-500:]}")
+                    host.start_service(name)
 
     def await_replicas(self) -> None:
         """Wait until the standby could take over."""
-        wait_for(lambda: self.primary.tiering("regions").wait().read("code") == "0", "healthy regions", pause=2)
+
+        def have_caught_up() -> bool:
+            regions = {region["region"]: region for region in self.primary.tiering("regions").result("3")["regions"]}
+            standby = regions[self.standby.name]
+            lags = [store["lag_s"] for store in standby["stores"] if store["store"].startswith(STORES)]
+            return standby["can_take_over"] and all(lag is not None and lag < 3 for lag in lags)
+
+        wait_for(have_caught_up, "the standby can take over", pause=2)
 
     def await_writes(self) -> str:
         """Wait for a region in which every client's writes are acknowledged, and return its name."""
@@ -69,6 +79,13 @@ class Operator:
             return ""
 
         return wait_for(find_writer, "a region accepts writes after the faults have ended", FAILOVER_SECONDS)
+
+    def is_replaced(self) -> bool:
+        """Return whether the standby's guard has begun a failover that the history does not have yet."""
+        if self.decide == "person":
+            return False
+        lease = self.standby.tiering("regions").result("3")["lease"]
+        return lease["is_revoked"] or lease["region"] != self.primary.name
 
     def switch_over(self) -> None:
         """Hand over to the standby while both regions are healthy."""

@@ -160,18 +160,19 @@ class Schedule:
     def _recover(self, began: float) -> None:
         """Require that a region accepts writes without a person, and follow an automatic failover."""
         operator = self.operator
-        if operator.await_writes() != operator.primary.name:
+        operator.await_writes()
+        operator.finish_jobs()
+        if operator.is_replaced():
             operator.fail_over(began)
             operator.rejoin()
         else:
-            operator.finish_jobs()
             operator.await_replicas()
-        operator.require_services()
+        operator.check_services()
 
     def _rejoin_after_faults(self) -> None:
         operator = self.operator
         self._end_faults()
         time.sleep(4)  # the replaced region's services still run, and can now reach the new primary
         operator.await_writes()
-        operator.require_services()
+        operator.check_services()
         operator.rejoin()
