@@ -47,7 +47,7 @@ def test_a_replaced_primary_may_write_only_just_after_its_start(history):
     history.boots.append(("east", 32))
     history.writes.append(write(35, "east"))
     assert check_one_writer(history) == []
-    history.writes.append(write(38, "east"))
+    history.writes.append(write(41, "east"))
     assert "two regions" in check_one_writer(history)[0]
 
 

@@ -11,12 +11,14 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.regions.guards import config_of, running_guard
+from tests.regions.guards import config_of, lease_in, running_guard
+from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_cluster import PASSWORD, postgres_cluster
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.model.regions import FENCED, READ_ONLY
 from tiering.regions.stores.fence import PostgresFence
+from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import RegionPostgres, flush_wal, read_role
 
@@ -167,3 +169,22 @@ def test_a_server_that_starts_between_two_checks_of_the_guard_is_fenced(cluster,
         wait_until(lambda: log.exists() and "writes to postgresql/main" in log.read_text(), "the first check to fail")
         cluster.start(cluster.primary)
         wait_until(lambda: not writes(cluster))
+
+
+def test_a_server_that_started_just_before_the_guard_is_fenced_while_the_witness_is_silent(cluster, tmp_path):
+    fence = fence_of(cluster)
+    assert not fence.has_started_within(timedelta(0))
+    is_connected = threading.Event()
+
+    class SilentObjects(DirectoryObjects):
+        def list(self, prefix="", *, after=""):
+            is_connected.wait()
+            return super().list(prefix, after=after)
+
+    lease = replace(lease_in(tmp_path), witness=PlainRecords(SilentObjects(tmp_path / "witness")))
+    with running_guard(replace(config_of(tmp_path, fence_after=3600), lease=lease, fences=[fence])):
+        try:
+            wait_until(lambda: not writes(cluster), "the fence", work_seconds_max=60)
+        finally:
+            is_connected.set()
+        wait_until(lambda: writes(cluster), "the end of the fence")

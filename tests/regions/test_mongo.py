@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import shutil
 import socket
+import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from datetime import timedelta
 
 import pytest
 from pydantic import SecretStr
@@ -89,7 +91,12 @@ def test_the_primary_takes_majority_writes_and_restarts_while_the_link_is_cut(re
     assert_cut_stops_replication(east, west, "cut")
     with MongoClient(east.mongo.url("trading").replace("&directConnection=true", "")) as discovering:
         discovering.trading.orders.insert_one({"_id": "by a URL of an earlier release"})
+    restarted_at = time.monotonic()
     east.restart("mongo")
+    with members(east) as here:
+        uptime = here.most_advanced().uptime
+        assert timedelta(0) < uptime < timedelta(seconds=time.monotonic() - restarted_at + 1)
+        assert (here.has_started_within(timedelta(days=1)), here.has_started_within(uptime / 2)) == (True, False)
     west.restart("mongo")
     write(east, "restarted")
     assert "restarted" not in orders(west.mongo)

@@ -211,6 +211,7 @@ class LeaseGuard:
     def _watch_fence(self, fence: WriteFence, stop: threading.Event) -> None:
         """Keep one server's fence in step with the lease between two checks, which can be slow in a partition."""
         down_at = -math.inf
+        began_at = uptime_seconds()
         while True:
             pause = _STARTING_POLL_SECONDS if uptime_seconds() - down_at < _STARTING_SECONDS else _RETRY_SECONDS
             try:
@@ -218,8 +219,7 @@ class LeaseGuard:
                     pause = self._config.renew_every.total_seconds()
                     if fence.is_blocking():
                         self._has_found_fence = True
-                # During the first check, only a server that has just started is fenced: it has no writes to interrupt.
-                elif fence.is_open() and (self.state != "beginning" or down_at > -math.inf) and self._lacks_lease():
+                elif fence.is_open() and not self._is_spared(fence, began_at, down_at) and self._lacks_lease():
                     fence.block_writes()
             except TransientError:
                 down_at = uptime_seconds()
@@ -228,6 +228,15 @@ class LeaseGuard:
                 pause = self._config.renew_every.total_seconds()  # `check` and `check_rights` report it
             if stop.wait(pause):
                 return
+
+    def _is_spared(self, fence: WriteFence, began_at: float, down_at: float) -> bool:
+        """Return whether a server may accept writes until the first check ends, so that a restart interrupts none.
+
+        A server that has just started is not spared. At boot, it is often ready before the guard is.
+        """
+        if self.state != "beginning" or down_at > -math.inf:
+            return False
+        return uptime_seconds() - began_at < _RETRY_SECONDS or not fence.has_started_within(self._config.fence_after)
 
     def _lacks_lease(self) -> bool:
         if self.state == "not the primary":

@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, Protocol
 
@@ -72,6 +73,10 @@ class WriteFence(Protocol):
 
         This is called up to ten times a second, so it must be cheap.
         """
+        return False
+
+    def has_started_within(self, period: timedelta) -> bool:
+        """Return whether the server was started less than `period` ago."""
         return False
 
     def block_writes(self) -> None:
@@ -144,6 +149,11 @@ class PostgresFence(WriteFence):
             return False
         with _open_connection(self.name, self._url):
             return True
+
+    @override
+    def has_started_within(self, period: timedelta) -> bool:
+        with _open_connection(self.name, self._url) as connection:
+            return bool(fetch(connection, "SELECT now() - pg_postmaster_start_time() < %s", (period,))[0][0])
 
     @override
     def block_writes(self) -> None:

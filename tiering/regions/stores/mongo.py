@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, timedelta
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
@@ -59,6 +60,14 @@ class ReplicaSetMember:
         """The position of the last oplog entry that it has applied."""
         last_write = self.hello.get("lastWrite")
         return to_oplog_position(last_write["opTime"]["ts"]) if last_write else OplogPosition(0, 0)
+
+    @property
+    def uptime(self) -> timedelta:
+        """How long its process has been running. The process ID contains the start time, and needs no privilege."""
+        if "topologyVersion" not in self.hello:
+            return timedelta.max
+        started_at = self.hello["topologyVersion"]["processId"].generation_time
+        return timedelta(seconds=self.hello["localTime"].replace(tzinfo=UTC).timestamp() - started_at.timestamp())
 
     def command(self, name: str, value: object = 1, *, unless: int = 0, **options: Any) -> dict[str, Any]:
         """Run an admin command. The error code `unless` is ignored."""
@@ -114,6 +123,10 @@ class RegionMembers:
     def is_open(self) -> bool:
         """Return whether a member is the primary, which happens when it restarts after `block_writes`."""
         return any(member.is_primary and self.has_remote_members(member) for member in self._reachable_members())
+
+    def has_started_within(self, period: timedelta) -> bool:
+        """Return whether every reachable member was started less than `period` ago."""
+        return all(member.uptime < period for member in self._reachable_members())
 
     def block_writes(self) -> None:
         """Block writes in this region by stepping down the primary and freezing the other members.

@@ -103,11 +103,17 @@ def _restore(primary: Host, store: str, at: float) -> set[int]:
 
 def _run_restore(primary: Host, store: str, at: float, destination: Path | str) -> None:
     target = datetime.fromtimestamp(at, UTC).isoformat()
-    for _ in range(RESTORE_ATTEMPTS):  # the archive may not have reached that time yet
-        command = primary.tiering("restore", "--store", store, "--to", target, "--into", destination).wait()
+    options = ["--store", store, "--to", target, "--into", destination]
+    for _ in range(RESTORE_ATTEMPTS):
+        command = primary.tiering("restore", *options).wait()
         if command.read("code") == "0":
             return
-        time.sleep(3)
+        if store == POSTGRESQL and "more than one timeline" in command.read("err") and "--timeline" not in options:
+            # The replaced primary was still being archived then. As the hint asks, choose the surviving timeline.
+            [(wal_file,)] = primary.sql("SELECT pg_walfile_name(pg_current_wal_lsn())", user="app")
+            options += ["--timeline", int(wal_file[:8], 16)]
+        else:
+            time.sleep(3)  # the archive may not have reached that time yet
     raise Stuck(f"a restore of {store} to {target} was refused: {command.read('err')[-1500:]}")
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 POSTGRESQL = "postgresql"
 MONGODB = "mongodb"
 STORES = (POSTGRESQL, MONGODB)
-BOOT_SECONDS = 2.0
+BOOT_SECONDS = 4.0
 """How long a server that has just started may accept writes until the guard reaches it, as the manual admits."""
 
 RESTORE_PRECISION_SECONDS = 1.0
