@@ -22,11 +22,18 @@ from tests.suites.faults.regions.hosts.host import Host, Stuck, start_fork_serve
 from tests.suites.faults.regions.hosts.network import Network
 from tests.suites.faults.regions.hosts.operations import Operator
 from tests.suites.faults.regions.hosts.schedule import Schedule
-from tests.suites.upgrade.releases import PROJECT, check_out
+from tests.suites.upgrade.releases import PROJECT, RELEASES, check_out
 from tests.support.seeds import choose_seed
 from tiering.regions.guard import FENCE_AFTER
 
-STEPS = ("disturb", "restart_guard_and_lose_witness", "isolate_primary", "switch_primary_off", "switch_over")
+STEPS = (
+    "disturb",
+    "restart_guard_and_lose_witness",
+    "restart_mirror_without_standby",
+    "isolate_primary",
+    "switch_primary_off",
+    "switch_over",
+)
 
 
 def parse_options() -> argparse.Namespace:
@@ -35,7 +42,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--decide", choices=("person", "automatic"), default="person")
     parser.add_argument("--full", action="store_true", help="use the lease's real times instead of shorter ones")
     parser.add_argument("--release", help="run this commit instead of the working tree")
-    parser.add_argument("--upgrade", action="store_true", help="first upgrade from --release to the working tree")
+    parser.add_argument("--upgrade", action="store_true", help="install the last release, and begin with an upgrade")
     parser.add_argument("--steps", nargs="+", choices=STEPS, help="run these steps instead of the seeds' schedules")
     return parser.parse_args()
 
@@ -58,7 +65,8 @@ def passes(operator: Operator, name: str, steps: list[Callable[[], None]], rando
 
 def run_campaign(options: argparse.Namespace, root: Path) -> bool:
     network = Network()
-    project = check_out(options.release) if options.release else PROJECT
+    commit = RELEASES[-1] if options.upgrade else options.release
+    project = check_out(commit) if commit else PROJECT
     release = start_fork_server(project, is_short=not options.full)
     operator = Operator(
         network, [Host(name, network, root, release) for name in ("east", "west", "north")], options.decide

@@ -34,7 +34,7 @@ RESTORE_ATTEMPTS = 5
 def audit(operator: Operator, since: float, random: Random | None) -> list[str]:
     """Check the tiers, and a restore to the time of a random surviving write after `since`, or else to the end."""
     primary = operator.primary
-    primary.tiering("run", "--yes").result()  # it resumes the interrupted moves
+    primary.tiering("run", "to-cold").result()  # it resumes the interrupted moves
     ended = time.time()
     hot_ids = _read_hot_ids(primary)
     queries = {store: primary.tiering("query", f"SELECT id FROM {DATASETS[store]}") for store in STORES}

@@ -148,12 +148,15 @@ class Host:
         words = [find_postgres_bin() / program, "-D", self.directory / "postgres", *options]
         run_tool(self._on_host(ServerCommand(program, words, Path(), {"PGPASSWORD": PASSWORD}), is_postgres=True))
 
-    def erase_server(self, name: str) -> None:
-        """Kill a database server, and empty its data directory."""
+    def kill_server(self, name: str) -> None:
         with suppress(psutil.NoSuchProcess):
             server = psutil.Process(self.servers.pop(name))
             server.suspend()
             self._kill([process.pid for process in (*server.children(), server)])
+
+    def erase_server(self, name: str) -> None:
+        """Kill a database server, and empty its data directory."""
+        self.kill_server(name)
         shutil.rmtree(self.directory / name)
         (self.directory / name).mkdir(mode=0o700)
         chown_to_nobody([self.directory / name])

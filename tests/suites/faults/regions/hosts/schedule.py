@@ -10,7 +10,7 @@ from random import Random
 
 from tests.suites.faults.regions.hosts.checker import STORES
 from tests.suites.faults.regions.hosts.clients import delete_row, insert_old_rows
-from tests.suites.faults.regions.hosts.host import Host, Stuck
+from tests.suites.faults.regions.hosts.host import Host, Stuck, wait_for
 from tests.suites.faults.regions.hosts.operations import SERVICES, Operator
 
 DATASETS = {"postgresql": "events", "mongodb": "clicks"}
@@ -37,6 +37,8 @@ class Schedule:
         self.random.shuffle(steps)
         for step in steps:
             step()
+        if self.random.random() < 0.2:
+            self.restart_mirror_without_standby()
 
     def disturb(self) -> None:
         """Cause two faults at once. Together they may fence the primary, or start an automatic failover."""
@@ -75,6 +77,18 @@ class Schedule:
         self._end_faults()
         self._recover(began)
 
+    def restart_mirror_without_standby(self) -> None:
+        """Start the mirror while the standby's S3 server refuses connections."""
+        operator = self.operator
+        operator.log(f"restart the mirror while the S3 server of {operator.standby.name} is down")
+        operator.primary.stop_service("mirror")
+        operator.standby.kill_server("s3")
+        operator.start_services()
+        wait_for(lambda: operator.primary.services["mirror"].read("err"), "the mirror's report of the outage")
+        operator.standby.start_s3()
+        operator.await_replicas()
+        operator.check_services()
+
     def isolate_primary(self) -> None:
         """Cut the primary off while it moves rows. Its successor then deletes one of those rows."""
         operator = self.operator
@@ -84,7 +98,7 @@ class Schedule:
         operator.log(f"isolate {operator.primary.name}")
         self._network.isolate(operator.primary.name)
         store = self.random.choice(STORES)
-        operator.jobs.append(operator.primary.tiering("run", "--dataset", DATASETS[store], "--yes"))
+        operator.jobs.append(operator.primary.tiering("run", "to-cold", "--dataset", DATASETS[store]))
         operator.fail_over(began)
         delete_row(operator.history, operator.primary, store, old_rows[store][0])
         self._rejoin_after_faults()
@@ -133,7 +147,7 @@ class Schedule:
         operator = self.operator
         insert_old_rows(operator.history, operator.primary, next(_months))
         store = self.random.choice(STORES)
-        words = self.random.choice([("run", "--dataset", DATASETS[store], "--yes"), ("backup", store, "--no-prove")])
+        words = self.random.choice([("run", "to-cold", "--dataset", DATASETS[store]), ("backup", store, "--no-prove")])
         operator.log(f"start {' '.join(words)}")
         operator.jobs.append(operator.primary.tiering(*words))
 

@@ -55,7 +55,7 @@ def set_up(east: Host, west: Host, witness: Host, decide: str) -> None:
             file = ".env" if region is host else f".env.{region.name}"
             (project / file).write_text(_settings_of(region, has_databases=region is not witness))
         with (project / ".env").open("a") as file:
-            file.write("TIERING_POLICIES=policies.yaml\n")
+            file.write("TIERING_POLICIES=policies.yaml\nTIERING_MIRROR_INTERVAL_SECONDS=10\n")
     east.tiering("install").result()
 
 
