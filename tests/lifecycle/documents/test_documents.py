@@ -17,6 +17,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.runs.direct_steps import prepare_dataset
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add_span, unit_bounds
@@ -136,6 +137,9 @@ def test_next_run_retires_the_source_after_a_crash(world: InstalledCollection) -
     world.insert(articles[:50])
     assert record.state is State.COMMITTED
     assert world.seen() == raw(articles)
+    with world.stores.ledger.lease(move_id, "a run that is still alive"):
+        prepare_dataset(world.stores, world.dataset.name, NOW, "a run beside it")
+    assert world.left(world.hot) == 50
     assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 1
     assert world.left(world.hot) == 0
     assert world.seen() == raw(articles)

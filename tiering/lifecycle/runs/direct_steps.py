@@ -6,7 +6,7 @@ The Prefect tasks wrap the same functions.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from multiprocessing.pool import ThreadPool
@@ -80,7 +80,9 @@ def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: 
     install.prepare_units(stores, dataset, now)
     unusual_expiry.record_retention(stores, dataset)
     advance_confirmed_time(stores, dataset)
-    lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    # A move whose lease is held was not interrupted: another run has committed it, and is removing its source.
+    with suppress(errors.LeaseHeld):
+        lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
 
 
 def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:
