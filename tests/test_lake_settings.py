@@ -22,6 +22,7 @@ ADVICE = {
     "https://storage.googleapis.com/lake": "endpoint=https://storage.googleapis.com",
     "az://lake/shop": "write https://ACCOUNT.blob",
     "https://acme.blob.core.windows.net": "write https://ACCOUNT.blob",
+    "s3://acme.blob.core.windows.net/lake": "write https://ACCOUNT.blob",
     "https://portal.azure.com/#view": "write https://ACCOUNT.blob",
     f"{AZURE}?sv=1&sig=secret": "put a SAS token in",
     "https://acme.blob.core.windows.net/My_Lake": "lowercase letters",
@@ -92,6 +93,13 @@ def test_each_form_of_an_azure_address_names_one_location_and_needs_no_s3(load, 
     assert (settings.lake_bucket, settings.s3_url) == ("lake@acme.dfs.core.windows.net/shop", "")
     assert open_backup_location(settings).location("x") == "abfss://lake@acme.dfs.core.windows.net/backups/x"
     assert "s3" in find_given_services()
+
+
+def test_an_azure_address_without_a_scheme_is_not_taken_for_an_s3_bucket(load):
+    settings = load(LAKE="s3://company/lake", BACKUP_BUCKET="acme.blob.core.windows.net/backups/shop")
+    assert open_backup_location(settings).location("x") == "abfss://backups@acme.dfs.core.windows.net/shop/x"
+    with pytest.raises(errors.SettingsError, match="must be an S3 bucket"):
+        load(FILES_BUCKET="acme.blob.core.windows.net/files")
 
 
 def test_any_text_is_refused_or_gives_a_location_that_parses_to_itself():

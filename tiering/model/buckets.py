@@ -209,11 +209,16 @@ def parse_remote(text: str) -> str:
     if text.startswith(("/", "file://")):
         raise ValueError("a directory belongs in TIERING_LAKE, or for backups in TIERING_BACKUP_DIR")
     if not is_object_url(text):
-        return _parse_azure(f"abfss://{text}") if is_azure(text) else normalize_location(text)
+        # Without a scheme, the host of a storage account would pass for the name of an S3 bucket.
+        has_azure_host = is_azure(text) or _AZURE_HOST.fullmatch(text.partition("/")[0].lower())
+        return _parse_azure(f"abfss://{text}") if has_azure_host else normalize_location(text)
     address = urlsplit(text)
+    is_azure_host = _AZURE_HOST.fullmatch(address.hostname or "")
     if address.scheme in ("s3", "s3a"):
+        if is_azure_host:
+            raise ValueError(_AZURE_ADVICE)
         return normalize_location(text.partition("://")[2])
-    if _AZURE_HOST.fullmatch(address.hostname or ""):
+    if is_azure_host:
         return _parse_azure(text)
     if advice := _find_advice(text):
         raise ValueError(advice)
