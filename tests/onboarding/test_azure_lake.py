@@ -6,6 +6,7 @@ import random
 import secrets
 import signal
 from contextlib import closing
+from dataclasses import replace
 
 import pyarrow.parquet as pq
 import pytest
@@ -111,6 +112,17 @@ def test_a_wrong_container_is_never_taken_for_an_empty_lake(site, azurite):
     assert site.sql("SELECT * FROM tiering.unit ORDER BY begin_at") == units
     site.configure(lake=right)
     site.assert_complete()
+
+
+def test_messages_about_azure_name_neither_a_bucket_nor_s3(new_site, azurite, container):
+    created = new_site.ok("install")
+    assert f"Created the Azure location abfss://{container}@" in " ".join((created.out + created.err).split())
+    assert new_site.archive().code == 0
+    new_site.configure(azure_connection_string=replace(azurite, key="d3Jvbmc=").login)
+    refused = new_site.tiering("query", "SELECT sum(length(note)) FROM orders")
+    assert refused.code == 1
+    assert "accepts your credentials" in " ".join(refused.err.split())
+    assert " S3 " not in refused.err
 
 
 def test_a_directory_moves_to_azure(new_site, azurite, container, tmp_path):

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.backup import initialize_location
 from tiering.backup.api import backed_up_stores
 from tiering.lifecycle.schema import has_file_datasets
-from tiering.model.buckets import is_azure, is_nested
+from tiering.model.buckets import describe_location, is_azure, is_nested
 from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import is_same_location, open_backup_location, require_backup_capability
@@ -93,7 +93,8 @@ def report_new_bucket(name: str, bucket: Bucket, warn: Callable[[str], None]) ->
     """Warn if a previously missing bucket has now been created, because its name may have been mistyped."""
     with suppress(errors.TieringError):  # the attempt to create it has logged the reason
         bucket.with_timeout(WAIT_SECONDS).require_bucket()
-        warn(f"Created the bucket {bucket.bucket}. If you meant an existing one, correct {SETTINGS[name]}.")
+        location = describe_location(bucket.bucket)
+        warn(f"Created the {location}. If you meant an existing one, correct {SETTINGS[name]}.")
 
 
 def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str) -> dict[str, Bucket]:

@@ -69,7 +69,7 @@ _UNDEFINED_ARGUMENTS = {
 
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
-_S3_HINT = "Check that the S3 server is running. To test the connection to it, run `tiering doctor`."
+_STORE_HINT = "Check that the lake's store is running and accepts your credentials. `tiering doctor` tests both."
 _GLACIER_HINT = "Run `tiering objects restore --dataset DATASET`. `tiering doctor` names the bucket's rule that did it."
 _MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering query`. {COMPACT_HINT}"
 
@@ -387,13 +387,13 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
             cause = "a Parquet file is in Glacier, although Tiering has not archived it"
             raise errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT) from exc
         if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
-            raise errors.StoreUnavailable(operation, subject, failed_request[1], _S3_HINT) from None
+            raise errors.StoreUnavailable(operation, subject, failed_request[1], _STORE_HINT) from None
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
         cause = " ".join(str(exc).split())
         if family is errors.StoreFull:
             hint = SCRATCH_HINT if "max_temp_directory_size" in cause else _MEMORY_HINT
             raise family(operation, subject, cause.partition(" Possible solutions")[0], hint) from exc
-        raise family(operation, subject, cause, _S3_HINT if "Could not connect" in cause else "") from exc
+        raise family(operation, subject, cause, _STORE_HINT if "Could not connect" in cause else "") from exc
 
 
 @contextmanager
