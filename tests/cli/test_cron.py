@@ -4,6 +4,8 @@ import fcntl
 import json
 import os
 import re
+import socket
+from contextlib import closing
 
 import pytest
 
@@ -13,11 +15,19 @@ from tiering.stores.objects.directory import INCOMING
 
 pytestmark = pytest.mark.slow
 
-CRONTAB = re.findall(r"/tiering (.*?) >", (PROJECT / "docs/optional/cron.md").read_text())
+PAGE = (PROJECT / "docs/optional/cron.md").read_text()
+CRONTAB = re.findall(r"/tiering (.*?) >", PAGE)
 BACKUPS = """
 backup_strategy:
   postgresql: {method: logical, full: daily 02:00 UTC, test_restore: daily 06:00 UTC, retention: 7d}
   lake: {full: daily 03:00 UTC, retention: 2d}
+"""
+FAILING_DRILL = """
+disaster_recovery:
+  components:
+    shop: {store: postgresql, query: SELECT * FROM orders, min_rows: 1}
+  tiers:
+    1: {components: [shop], rto: 1s, rpo: 2h}
 """
 BACKUP_JOBS = {"backup/postgresql-full", "backup/lake-full", "test-restore/postgresql", "backup-retention/all"}
 RUN_JOBS = {"warm-to-cold/history", "expire/history", "sweep/all", "compact/all", "scrub/all"}
@@ -102,6 +112,26 @@ def test_a_failed_run_notifies(project):
     for command in ("run", "backup"):
         project.tiering(command, code=2)
         assert "policies.yaml" in project.take_messages()[1]
+
+
+def test_a_failure_that_reached_nobody_is_sent_by_health(project):
+    project.write_policy(more=BACKUPS + FAILING_DRILL)
+    project.tiering("heartbeat", "--seconds", "2")
+    back_up(project)
+    with closing(socket.socket()) as unused:
+        unused.bind(("127.0.0.1", 0))
+        channel_is_down = project.variables | {"TIERING_NOTIFY_URLS": f"json://127.0.0.1:{unused.getsockname()[1]}"}
+        assert "could not notify" in project.tiering("drill", "--tier", "1", code=1, variables=channel_is_down).stderr
+    project.sql("ALTER TABLE orders RENAME created_at TO placed_at")
+    settings = (project.directory / ".env").read_text()
+    project.add_settings(NOTIFY_URLS="")  # as if only the monitor's environment had it
+    project.tiering("run", code=1)
+    (project.directory / ".env").write_text(settings)
+    assert project.take_messages() == []
+
+    project.alerts("--notify")
+    subjects = {line.partition(":")[0] for line in project.take_messages()}
+    assert subjects >= {"JobFailed (dr-drill/tier-1)", "JobFailed (warm-to-cold/history)"}
 
 
 def test_a_backup_that_is_still_running_is_not_started_again(project):

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from psycopg2.extensions import connection as Connection
 
     from tiering.policy.deployments import Deployment
+    from tiering.recovery.notify import Delivery
 
 PROBLEMS_MAX = 5
 REPEAT_AFTER = timedelta(days=1)
@@ -34,7 +35,7 @@ class JobLog:
 
     Attributes:
         problems: The messages of all failures, including those that belong to no job.
-        has_notified: Whether the command has sent its own notification, as a drill does.
+        has_notified: Whether the command has delivered its own notification, as a drill does.
     """
 
     def __init__(self) -> None:
@@ -141,7 +142,7 @@ class JobLog:
 
 
 def _send_failure(command: str, problems: Sequence[str]) -> bool:
-    """Send a notification, and return whether every channel has accepted it."""
+    """Send a notification, and return whether it was delivered."""
     from tiering.settings import load_url
 
     try:
@@ -151,7 +152,13 @@ def _send_failure(command: str, problems: Sequence[str]) -> bool:
     from tiering.recovery import Notice, send_notification
 
     text = "\n".join([f"`{command}` has failed on {socket.gethostname()}.", *problems[:PROBLEMS_MAX]])
-    return not any(delivery.problem for delivery in send_notification(urls, Notice("JobFailed", text, is_good=False)))
+    return is_delivered(send_notification(urls, Notice("JobFailed", text, is_good=False)))
+
+
+def is_delivered(deliveries: Sequence[Delivery]) -> bool:
+    """Return whether there is a channel besides the log, and all have accepted. If so, the alert is not sent again."""
+    problems = [delivery.problem for delivery in deliveries if delivery.channel != "log"]
+    return bool(problems) and not any(problems)
 
 
 @contextmanager

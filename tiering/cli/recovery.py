@@ -13,7 +13,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, parse_time_option, run_in_foreground
-from tiering.cli.jobs import open_job_log
+from tiering.cli.jobs import is_delivered, open_job_log
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -122,7 +122,7 @@ def drill(
         evidence_key = api.store_evidence(report, evidence)
         title = title_of(report)
         notices = api.send_notice(Notice(title, summarize_drill(report), report.passed))
-        log.has_notified = True
+        log.has_notified = is_delivered(notices)
         if not report.passed:
             problems.append(title)
     document = document_of(report) | {"evidence": evidence_key, "told": notices}
