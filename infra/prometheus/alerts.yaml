@@ -27,8 +27,8 @@ groups:
       severity: critical
     annotations:
       summary: A replica or Tiering's WAL archiver (named `tiering`) is far behind the primary.
-      description: Check that the replica or archiver is running and has disk space. Never drop the replication slot `tiering`
-        on the primary, because backups need it.
+      description: 'Check that the replica or archiver is running and has disk space. Never drop the replication slot `tiering`
+        on the primary while the policy has `log: continuous`. Otherwise run `tiering doctor`.'
       runbook: docs/runbooks/alerts.md#replicationlags
   - alert: SlotUnreachable
     expr: tiering_unreachable_slots > 0

@@ -77,7 +77,7 @@ ALERTS = (
     AlertRule("ReplicationLags", "replication_lag", 60.0, 60, AlertSeverity.CRITICAL,
           "A replica or Tiering's WAL archiver (named `tiering`) is far behind the primary.",
           "Check that the replica or archiver is running and has disk space. Never drop the replication slot "
-          "`tiering` on the primary, because backups need it."),
+          "`tiering` on the primary while the policy has `log: continuous`. Otherwise run `tiering doctor`."),
     AlertRule("SlotUnreachable", "unreachable_slots", 0.0, 600, AlertSeverity.WARNING,
           "The WAL archiver cannot reach its replication slot on one server of the PostgreSQL cluster.",
           "List every server of the cluster in the database URL, and let Tiering's role connect to each. "
