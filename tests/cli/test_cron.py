@@ -84,6 +84,17 @@ def test_the_crontab_does_every_job_once(project, tmp_path):
     assert back_up(project).keys() <= {"backup-retention/all"}
 
 
+def test_the_draft_stays_valid_without_what_the_page_says_to_remove(project):
+    project.write_policy()
+    project.tiering("init", "--backups")
+    policy = project.policy.read_text()
+    assert "log: continuous" in policy
+    for entry in re.findall(r"`(log: \w+)`", PAGE):
+        policy = re.sub(f"(, )?{entry}", "", policy)
+    project.policy.write_text(policy.partition("disaster_recovery:")[0])
+    project.tiering("policies", "lint")
+
+
 def test_a_failed_backup_is_notified_once_and_repeated(project, tmp_path):
     back_up(project)
     project.age_job_records()
