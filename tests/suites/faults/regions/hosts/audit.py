@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,6 +17,7 @@ from pymongo import MongoClient
 from tests.suites.faults.regions.hosts.checker import (
     MONGODB,
     POSTGRESQL,
+    RESTORE_PRECISION_SECONDS,
     STORES,
     History,
     check_contents,
@@ -34,32 +36,38 @@ RESTORE_ATTEMPTS = 5
 def audit(operator: Operator, since: float, random: Random | None) -> list[str]:
     """Check the tiers, and a restore to the time of a random surviving write after `since`, or else to the end."""
     primary = operator.primary
-    primary.tiering("run", "to-cold").result()  # it resumes the interrupted moves
     ended = time.time()
     hot_ids = _read_hot_ids(primary)
-    queries = {store: primary.tiering("query", f"SELECT id FROM {DATASETS[store]}") for store in STORES}
-    problems = []
+    targets = {}
     for store in STORES:
-        ids = [row[0] for row in queries[store].result()["rows"]]
-        operator.await_writes()  # an insert that the query has seen is now in the history
-        history = _until(operator.history, ended, set(ids))
-        problems += check_contents(history, store, ids)
+        times = [write.ended for write in operator.history.acknowledged(since) if write.id in hot_ids[store]]
+        targets[store] = random.choice(times) if random and random.random() < 0.7 else ended
+        operator.log(f"restore {store} to {datetime.fromtimestamp(targets[store], UTC):%H:%M:%S.%f}")
 
-        surviving = set(ids)
-        writes = [write for write in history.writes if write.store == store and write.client != OLD_ROWS]
-        times = [write.ended for write in writes if write.id in surviving and since < write.began < ended - 2]
-        at = random.choice(times) if random and random.random() < 0.7 else ended
-        operator.log(f"restore {store} to {datetime.fromtimestamp(at, UTC):%H:%M:%S.%f}")
+    problems = []
+    with ThreadPoolExecutor() as pool:
+        restores = {store: pool.submit(_restore, primary, store, targets[store]) for store in STORES}
+        time.sleep(2 * RESTORE_PRECISION_SECONDS)
+        primary.tiering("run", "to-cold").result()  # it also resumes the interrupted moves
+        queried = time.time()
+        queries = {store: primary.tiering("query", f"SELECT id FROM {DATASETS[store]}") for store in STORES}
+        all_ids = {store: [row[0] for row in queries[store].result()["rows"]] for store in STORES}
+        operator.await_writes()  # an insert that a query has seen is now in the history
+
+    for store, ids in all_ids.items():
+        history = _until(operator.history, queried, set(ids))
+        problems += check_contents(history, store, ids)
         try:
-            restored = _restore(primary, store, at)
+            restored = restores[store].result()
         except Stuck as exc:
             problems.append(str(exc))
             continue
-        problems += check_restore(writes, surviving, restored, at)
+        writes = [write for write in history.writes if write.store == store and write.client != OLD_ROWS]
+        problems += check_restore(writes, set(ids), restored, targets[store])
 
         # Which old rows a database had is only known for the end, when no move was running.
         old_ids = {write.id for write in history.writes if write.client == OLD_ROWS}
-        if at == ended and (different := (restored ^ hot_ids[store]) & old_ids):
+        if targets[store] == ended and (different := (restored ^ hot_ids[store]) & old_ids):
             problems.append(f"a restore of {store} differs from the primary in {len(different)} old rows")
     return problems
 
@@ -77,7 +85,7 @@ def _read_hot_ids(host: Host) -> dict[str, set[int]]:
 
 def _restore(primary: Host, store: str, at: float) -> set[int]:
     """Restore a database to a server on the clients' host, and return its ids."""
-    directory = primary.directory.parent / "restored"
+    directory = primary.directory.parent / f"restored-{store}"
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700)
     chown_to_nobody([directory])

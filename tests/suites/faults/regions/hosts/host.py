@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -33,6 +34,7 @@ PASSWORD = secrets.token_hex(12)
 PATIENCE_SECONDS = 240
 UNREACHABLE = (psycopg2.Error, PyMongoError, BotoCoreError, ClientError)
 _numbers = itertools.count()
+_fork_lock = threading.Lock()
 
 
 class Stuck(Exception):
@@ -116,8 +118,9 @@ class Host:
             "words": [*map(str, words), "--json"],
             "output": str(output),
         }
-        print(json.dumps(request), file=self.release.stdin, flush=True)
-        return Command(int(self.release.stdout.readline()), output)
+        with _fork_lock:
+            print(json.dumps(request), file=self.release.stdin, flush=True)
+            return Command(int(self.release.stdout.readline()), output)
 
     def start_service(self, name: str) -> None:
         self.services[name] = self.tiering(*name.split())
