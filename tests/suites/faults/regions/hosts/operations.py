@@ -41,6 +41,11 @@ class Operator:
             start_clients(self.history, host)
         for store in STORES:
             self.primary.tiering("backup", store, "--no-prove").result()
+
+        # The mirror follows the WAL and the oplog closely only after a full comparison has found them.
+        self.primary.stop_service("mirror")
+        self.primary.tiering("mirror", "--once").result()
+        self.start_services()
         self.await_replicas()
 
     def start_services(self) -> None:
