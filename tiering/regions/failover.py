@@ -27,7 +27,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.backup import BackupLease, hold_lease
-from tiering.backup.plan import first_beat
+from tiering.backup.plan import FAILOVER_CHAIN_PREFIX, first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan, describe_reached, describe_uncounted
 from tiering.recovery import Notice, send_notification
@@ -447,7 +447,7 @@ class FailoverRun:
         return {copy.store: copy.reached.isoformat() if copy.reached else None for copy in copies}
 
     def _first_beat(self) -> Beat:
-        return first_beat(f"region-{self._journal.epoch}", _new_chain_start(self._drained))
+        return first_beat(f"{FAILOVER_CHAIN_PREFIX}{self._journal.epoch}", _new_chain_start(self._drained))
 
     def _end_store(self, step: Step, store: str, stores: set[str]) -> None:
         """Record that `store` has finished a step, and end the step if all of `stores` have now finished it."""

@@ -78,3 +78,16 @@ def test_service_does_not_resume_from_conflicting_or_empty_stores() -> None:
     beats = chain_of(5)
     assert plan_resume({"a": beats, "b": [*beats[:4], replace(beats[4], digest="ab" * 32)]})[2]
     assert plan_resume({"a": [], "b": []}) == (None, {"a": [], "b": []}, "")
+
+
+def test_a_chain_that_a_failover_has_replaced_is_not_continued() -> None:
+    """The old primary's service has gone on writing to MongoDB, whose driver found the new primary."""
+    old = chain_of(30)
+    new = first_beat("region-2", old[10].at)
+    newest, missing, disagreement = plan_resume(
+        {"postgresql": [*old[:10], new], "mongodb": [*old[:10], new, *old[11:]]}
+    )
+    assert (newest, missing, disagreement) == (new, {"postgresql": [], "mongodb": []}, "")
+
+    recovered = first_beat("c0ffee2", old[20].at)
+    assert plan_resume({"postgresql": [new, recovered], "mongodb": [new]})[0] == recovered

@@ -1,6 +1,7 @@
 from .clusters import ArchivedClusters as ArchivedClusters
 from .dumps import TIMESCALE as TIMESCALE
 from .dumps import DumpedDatabase as DumpedDatabase
+from .heartbeat import FAILOVER_CHAIN_PREFIX as FAILOVER_CHAIN_PREFIX
 from .heartbeat import common_beat as common_beat
 from .heartbeat import find_chain_breaks as find_chain_breaks
 from .heartbeat import find_foreign_beat as find_foreign_beat

@@ -22,6 +22,7 @@ from tiering.backup.plan.timelines import Interval
 from tiering.model.recovery import Beat, ChainVerdict
 
 GENESIS = "0" * 64
+FAILOVER_CHAIN_PREFIX = "region-"
 
 
 def first_beat(chain: str, at: datetime) -> Beat:
@@ -127,13 +128,26 @@ def plan_resume(beats_by_store: Mapping[str, Sequence[Beat]]) -> tuple[Beat | No
     if not all_beats:
         return None, {store: [] for store in beats_by_store}, ""
 
-    newest = max(all_beats.values(), key=lambda beat: (beat.at, beat.seq))
+    newest = max(_since_last_failover(list(all_beats.values())), key=lambda beat: (beat.at, beat.seq))
     missing: dict[str, list[Beat]] = {}
     for store, beats in beats_by_store.items():
         last = max((beat.seq for beat in beats if beat.chain == newest.chain), default=0)
         later_beats = [beat for (chain, seq), beat in all_beats.items() if chain == newest.chain and seq > last]
         missing[store] = sorted(later_beats, key=lambda beat: beat.seq)
     return newest, missing, ""
+
+
+def _since_last_failover(beats: Sequence[Beat]) -> Sequence[Beat]:
+    """Leave out the chains that began before the last failover.
+
+    The former primary's service may still extend its chain, because MongoDB's driver follows the new primary.
+    """
+    failovers = [beat.at for beat in beats if beat.seq == 1 and beat.chain.startswith(FAILOVER_CHAIN_PREFIX)]
+    if not failovers:
+        return beats
+    failed_over_at = max(failovers)
+    replaced_chains = {beat.chain for beat in beats if beat.at < failed_over_at}
+    return [beat for beat in beats if beat.chain not in replaced_chains]
 
 
 def _digest(previous: str, chain: str, seq: int, at: datetime) -> str:
