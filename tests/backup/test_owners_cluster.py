@@ -3,6 +3,7 @@
 import os
 import signal
 import tempfile
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -12,12 +13,14 @@ from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_backup import KEY, SOURCE, lsn, open_world
+from tests.support.setups.postgres_cluster import postgres_cluster
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import merge_spans
 from tiering.backup.postgres.wal.archive import STORE
 from tiering.backup.postgres.wal.members import advance_standby_slots
 from tiering.backup.postgres.wal.slot import release_slot
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
@@ -224,3 +227,38 @@ def test_a_slot_that_is_missing_or_not_ours_is_not_dropped(world):
         await_report(world)
         [message] = release_slot(world.catalogue, world.url, SOURCE)
     assert "in use by another archiver" in message
+
+
+def test_a_promoted_standby_fills_the_gaps_that_the_lost_primary_left_in_the_archive():
+    with postgres_cluster() as cluster, tempfile.TemporaryDirectory() as directory:
+        objects = DirectoryObjects(Path(directory))
+        catalogue = Catalogue(Vault(objects, Keyring(KEY)))
+        told = []
+
+        def archive_until_now(port):
+            """Archive a new table, in at least one new range."""
+            url = SecretStr(cluster.member_url(port, "admin"))
+            receiver = WalReceiver(catalogue, url, SOURCE, report=told.append)
+            stop = threading.Event()
+            with ThreadPoolExecutor() as pool:
+                running = pool.submit(receiver.run, stop)
+                try:
+                    wait_until(lambda: receiver.is_streaming or running.done())
+                    cluster.sql(port, "CREATE TABLE filler (); DROP TABLE filler")
+                    flushed = WalServer(url).flush_lsn()
+                    wait_until(lambda: receiver.progress.stored >= flushed or running.done())
+                finally:
+                    stop.set()
+            running.result()
+            return merge_spans(catalogue.covered_ranges(STORE, SOURCE, receiver.incarnation))[1]
+
+        for _ in range(3):
+            [(begins, ends)] = archive_until_now(cluster.primary)
+        unmirrored = catalogue.logs(STORE, SOURCE)[-2]
+        catalogue.vault.discard([unmirrored.stored.name])
+        cluster.await_replay()
+        cluster.fail_over()
+
+        [(new_begins, new_ends)] = archive_until_now(cluster.primary)
+
+        assert (new_begins, new_ends >= ends) == (begins, True), told

@@ -22,6 +22,7 @@ from tiering.embedded.regions import RegionStack
 from tiering.regions.candidate import Candidate
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.stores.mongo.server.connection import MongoServer
+from tiering.stores.mongo.server.position import OplogPosition
 
 pytestmark = pytest.mark.slow
 
@@ -114,6 +115,21 @@ def test_each_history_is_restored_by_itself_even_before_the_next_backup(partitio
     take_mongo_backup(catalogue, partition.url, "main", now())
     assert partition.restored("latest") == SHARED | {"after", "last"}
     assert not any(begins < written_at < ends for begins, ends in backups.window().holes)
+
+
+def test_the_new_primary_fills_a_gap_that_the_mirror_has_left(partition):
+    catalogue = partition.catalogue
+    partition.mirror()
+    [skipped] = [
+        span
+        for span in catalogue.logs(MONGODB, "main")
+        if OplogPosition.parse(span.begins) <= partition.before[0] < OplogPosition.parse(span.ends)
+    ]
+    catalogue.vault.discard([skipped.stored.name])
+    partition.promote(starts_timeline=True)
+    with Archiver(catalogue, partition.url):
+        write_archived(catalogue, partition.url, "after")
+    assert partition.restored("latest") == SHARED | {"after"}
 
 
 def test_an_archive_that_an_earlier_release_has_mixed_is_refused_and_the_remedy_works(partition):

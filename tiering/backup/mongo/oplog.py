@@ -353,17 +353,24 @@ class _OplogArchiver:
         return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
 
     def _find_parent_end(self, promotion: Promotion) -> _ArchiveEnd | None:
-        """Find the last archived entry that a timeline shares with its parent."""
+        """Find the last archived entry that a timeline shares with its parent, and that a backup can reach.
+
+        Ranges are mirrored in parallel, so the loss of the former primary can leave gaps before the last one.
+        """
+        backups = self.catalogue.backups(StoreName.MONGODB, self.source)
+        usable = backups_on(backups, "", {promotion.parent: promotion.position})
+        last = promotion.position
+        if usable:
+            covered = self.catalogue.covered_ranges(StoreName.MONGODB, self.source, promotion.parent)
+            last = min(last, contiguous_end(usable[-1], covered))
         ranges = self.catalogue.iter_logs(StoreName.MONGODB, self.source, promotion.parent)
-        shared = (span for span in ranges if OplogPosition.parse(span.begins) <= promotion.position)
+        shared = (span for span in ranges if OplogPosition.parse(span.begins) <= last)
         newest = max(shared, key=lambda span: OplogPosition.parse(span.ends), default=None)
         with suppress(KeyMissing):
             entries = merge_entries([read_range(self.catalogue, newest)]) if newest else []
             if entries := [entry for entry in entries if entry[0] <= promotion.position]:
                 at = entries[-1][0]
                 return _ArchiveEnd(at, at.following, [raw for position, raw in entries if position == at])
-        backups = self.catalogue.backups(StoreName.MONGODB, self.source)
-        usable = backups_on(backups, "", {promotion.parent: promotion.position})
         return self._read_backup_end(usable[-1]) if usable else None
 
     def _oplog_contains(self, archive_end: _ArchiveEnd) -> bool:

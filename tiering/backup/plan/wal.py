@@ -210,6 +210,23 @@ def resume_lsn(ranges: Sequence[LogRange], wal_range: WalRange, restart: int, se
     return before[-1][1] if before else restart - restart % segment_bytes
 
 
+def inherited_gaps(ranges: Sequence[LogRange], path: Sequence[WalRange]) -> list[WalRange]:
+    """Return the gaps in the archive that a promoted server continues; empty once its own timeline is archived.
+
+    Ranges are uploaded and mirrored in parallel, so the loss of the former primary can leave gaps before the last one.
+    """
+    spans = merge_spans(ranges)
+    archived = [wal_range for wal_range in path if wal_range.timeline in spans]
+    if not archived or archived[-1] is path[-1]:
+        return []
+    parent = archived[-1]
+    return [
+        WalRange(parent.timeline, begins, min(ends, parent.ends))
+        for (_, begins), (ends, _) in pairwise(spans[parent.timeline])
+        if begins < parent.ends
+    ]
+
+
 def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalRange, ...]:
     """Return the gaps after an LSN: missing WAL that is followed by archived WAL."""
     gaps: list[WalRange] = []

@@ -39,7 +39,7 @@ from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, WalSe
 from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError, TieringError, TransientError
-from tiering.model.backup import UPLOAD_SECONDS, lsn_text
+from tiering.model.backup import UPLOAD_SECONDS, LogRange, lsn_text
 from tiering.process.service import Reporter
 from tiering.stores.postgres.urls import member_urls
 
@@ -139,7 +139,11 @@ class WalReceiver:
                 self.require_owner()
             position, history = admit_server(self.catalogue, self.url, self.source, stream)
             self.incarnation = position.system_id
-            for timeline, begins, ends in self._plan_ranges(position, history):
+            ranges = self.catalogue.covered_ranges(STORE, self.source, position.system_id)
+            stream_ranges = self._plan_ranges(position, history, ranges)
+            for gap in wal.inherited_gaps(ranges, wal.parse_history(position.timeline, history)):
+                self._fill_gap(gap, stop)
+            for timeline, begins, ends in stream_ranges:
                 stream.start(self.slot, begins, timeline)
                 self.progress.timeline = timeline
                 self.progress.problem = ""
@@ -154,9 +158,23 @@ class WalReceiver:
             self.is_streaming = False
             stream.close()
 
-    def _plan_ranges(self, position: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:
+    def _fill_gap(self, gap: wal.WalRange, stop: threading.Event) -> None:
+        """Archive WAL that the former primary's archive lacks. If this server lacks it too, the gap stays."""
+        with closing(WalStream(self.url, "tiering fill")) as stream, suppress(NotFound):
+            stream.start(None, gap.begins, gap.timeline)
+            store = partial(self._store_range, gap.timeline, stop)
+            with _WalUploader(store, gap.begins, self._server.segment_bytes(), self.pace) as uploader:
+                is_finished = False
+                while not is_finished:
+                    if uploader.has_capacity:
+                        uploader.add(stream.read(0.05))
+                    is_finished = stop.is_set() or uploader.received >= gap.ends
+                    uploader.collect_stored(is_finished, False)
+
+    def _plan_ranges(
+        self, position: ServerPosition, history: str, ranges: list[LogRange]
+    ) -> list[tuple[int, int, int | None]]:
         """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
-        ranges = self.catalogue.covered_ranges(STORE, self.source, position.system_id)
         path = wal.parse_history(position.timeline, history)
         archived = {span.timeline for span in ranges}
         if (highest := max(archived, default=0)) > position.timeline:
