@@ -121,7 +121,14 @@ class Operator:
             self.standby.start_mongo()
         self.standby.erase_server("postgres")
         clone_postgres(self.primary, self.standby)
+
+        # The new standby lacks the WAL from before its creation, so that must reach its region through the buckets.
+        [(lsn,)] = self.primary.sql("SELECT pg_current_wal_flush_lsn()", user="tiering")
+        is_archived = f"SELECT 1 FROM pg_stat_replication WHERE application_name = 'tiering' AND write_lsn >= '{lsn}'"
+        wait_for(lambda: self.primary.sql(is_archived, user="tiering"), "the new primary's WAL is archived")
+        self.jobs.append(self.primary.tiering("mirror", "--once"))
         self.await_replicas()
+        self.finish_jobs()
         self.log(f"{self.standby.name} is a standby again")
 
     def finish_jobs(self) -> None:
