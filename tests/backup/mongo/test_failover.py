@@ -1,6 +1,7 @@
 """A forced promotion leaves two histories of one replica set. Each must be restored by itself, or not at all."""
 
 from contextlib import closing, suppress
+from datetime import timedelta
 
 import pytest
 from pydantic import SecretStr
@@ -43,6 +44,7 @@ class Partition:
             take_mongo_backup(catalogue, old_url, "main", now())
             self.before = write_archived(catalogue, old_url, "before")
             self.mirror()
+            wait_until(lambda: now() > self.before[1] + timedelta(seconds=1), "the oplog's next second")
             replicates(east, west, "not mirrored")
             assert_cut_stops_replication(east, west, "lost")
             self.lost = write_archived(catalogue, old_url, "lost too")
@@ -130,6 +132,7 @@ def test_the_new_primary_fills_a_gap_that_the_mirror_has_left(partition):
     with Archiver(catalogue, partition.url):
         write_archived(catalogue, partition.url, "after")
     assert partition.restored("latest") == SHARED | {"after"}
+    assert partition.restored(partition.before[1].isoformat()) == {"first", "before"}
 
 
 def test_an_archive_that_an_earlier_release_has_mixed_is_refused_and_the_remedy_works(partition):

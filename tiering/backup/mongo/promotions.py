@@ -100,6 +100,17 @@ def inherited_ends(promotions: Mapping[str, Promotion], timeline: str) -> dict[s
     return ends
 
 
+def last_successor(promotions: Mapping[str, Promotion], timeline: str, at: datetime) -> str:
+    """Return the newest timeline that continues `timeline` through promotions and shares its history up to `at`.
+
+    A promoted server archives the shared oplog that the lost primary's archive lacks, but under its own timeline.
+    """
+    successors = {promotion.parent: promotion.name for promotion in promotions.values() if at < promotion.forked_at}
+    while timeline in successors:
+        timeline = successors.pop(timeline)
+    return timeline
+
+
 def backups_on(backups: Sequence[Backup], timeline: str, inherited: Mapping[str, OplogPosition]) -> list[Backup]:
     """Return the backups from which a timeline can be restored: its own, and its ancestors' from before the fork."""
 

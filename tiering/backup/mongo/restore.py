@@ -23,7 +23,7 @@ from tiering.backup.interface import LATEST
 from tiering.backup.mongo import replacement
 from tiering.backup.mongo.dump import read_collection, verify_collection, verify_dump_oplog
 from tiering.backup.mongo.mixed import MIXED, first_difference
-from tiering.backup.mongo.promotions import backups_on, inherited_ends, ranges_on, read_promotions
+from tiering.backup.mongo.promotions import backups_on, inherited_ends, last_successor, ranges_on, read_promotions
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, find_lost_predecessor, time_series_of
@@ -351,7 +351,10 @@ def _choose_backup(
                 break
     else:
         chosen = timelines.choose(target.time, timeline)
+        is_explicit = bool(timeline)
         timeline = chosen.name
+        if target.time is not None and not is_explicit:
+            timeline = last_successor(promotions, timeline, target.time)
         if not (candidates := backups_on(earlier, timeline, inherited_ends(promotions, timeline))):
             cause = (
                 f"the server has started another history, timeline {chosen.name}, which has no backup from before the "
