@@ -23,6 +23,7 @@ from tiering.regions.lease import RegionLease
 from tiering.regions.plan.failover import automatic_refusals
 from tiering.regions.stores.fence import ManualFence, PostgresFence
 from tiering.regions.stores.witness import PlainRecords
+from tiering.stores.postgres.connection import fetch
 
 NOW = datetime(2026, 12, 21, tzinfo=UTC)
 POLICY = RegionPolicy("east", ("west",), "north")
@@ -112,8 +113,9 @@ def test_an_ordinary_role_fences_with_the_guides_grants(lease):
             query(admin_url, f"{grant} guard")
         wait_until(lambda: not find_obstacle())
 
-        with closing(psycopg2.connect(admin_url)), closing(psycopg2.connect(urls["app"])):
+        with closing(psycopg2.connect(admin_url)) as admin, closing(psycopg2.connect(urls["app"])):
+            admin.autocommit = True
             assert "only a superuser" in find_obstacle()
             assert not config.fence()
-            wait_until(lambda: not query(urls["guard"], "SELECT FROM pg_stat_activity WHERE usename = 'app'"))
+            wait_until(lambda: not fetch(admin, "SELECT 1 FROM pg_stat_activity WHERE usename = 'app'"))
         wait_until(config.fence)
