@@ -72,7 +72,9 @@ def compare_auto_engine(pair, reader, begin, end, random):
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} GROUP BY {value} ORDER BY {value} DESC"
     statement = f"SELECT {', '.join(results)} FROM {pair.name} {rest}"
     ours = _parse(pair, results, pair.command("query", statement, "--engine", "auto")["rows"])
-    require_same(f"{reader} differs", ours, _select(pair, results, rest, quote=str), detail=statement)
+    # Not the typed twin, in which infinity is NULL as in DuckDB: `auto` must give the plain table's answer.
+    expected = _as_stored(pair, results, f"(SELECT {', '.join(results)} FROM twin {rest})")
+    require_same(f"{reader} differs", ours, expected, detail=statement)
 
 
 def compare_order(pair, reader, begin, end, random):
