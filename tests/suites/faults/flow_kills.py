@@ -236,7 +236,7 @@ class Campaign(Killing):
 
     def restart(self, victim: str) -> None:
         if victim == RESIDENT:
-            bringup._start_fork_server(self.stack, self.project, (), self.say)
+            bringup._start_fork_server(self.stack, self.project, (), (), self.say)
         if victim == WORKER:
             try:
                 wait_until(lambda: not self.forks())

@@ -30,7 +30,7 @@ def worker():
     try:
         stack.up()
         bringup._start_server(stack, ignore_report)
-        bringup._start_fork_server(stack, project, [], ignore_report)
+        bringup._start_fork_server(stack, project, [], [], ignore_report)
         bringup._apply_deployments(stack, project, ignore_report)
         bringup._start_worker(stack, project, ignore_report, has_monitor=False)
         yield project, bringup.client_environment(stack)
