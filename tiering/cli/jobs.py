@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from psycopg2.extensions import connection as Connection
 
     from tiering.policy.deployments import Deployment
-    from tiering.recovery.notify import Delivery
+    from tiering.recovery import Delivery
 
 PROBLEMS_MAX = 5
 REPEAT_AFTER = timedelta(days=1)

@@ -15,6 +15,7 @@ from .heartbeat import HeartbeatService as HeartbeatService
 from .heartbeat import HeartbeatWriter as HeartbeatWriter
 from .heartbeat import open_beat_ledgers as open_beat_ledgers
 from .lake_move import copy_lake as copy_lake
+from .notify import Delivery as Delivery
 from .notify import Notice as Notice
 from .notify import send_notification as send_notification
 from .notify import send_to_url as send_to_url
