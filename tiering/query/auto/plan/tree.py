@@ -13,6 +13,8 @@ from typing import Any
 PgNode = dict[str, Any]
 """A node's fields, with its kind under the key `TAG`. Values are nodes, lists, strings, bytes or None."""
 TAG = "#"
+_TAGS_OF_POSTGRES_14 = {"CASE": "CASEEXPR", "WHEN": "CASEWHEN"}
+"""The names that later versions give to the same kinds of nodes."""
 
 _TOKEN = re.compile(r"[(){}]|(?:\\.|[^ \n\t(){}\\])+", re.DOTALL)
 _UNSET = (None, "false", "0", "-1")
@@ -94,7 +96,8 @@ def _read_value(token: str, tokens: Iterator[str]) -> Any:
             items.append(_read_value(token, tokens))
         return items
     if token == "{":
-        node: PgNode = {TAG: next(tokens)}
+        tag = next(tokens)
+        node: PgNode = {TAG: _TAGS_OF_POSTGRES_14.get(tag, tag)}
         while (field := next(tokens)) != "}":
             if field == "[":  # the bytes of a constant, after their number
                 node["constvalue"] = bytes(int(byte) & 0xFF for byte in iter(tokens.__next__, "]"))
