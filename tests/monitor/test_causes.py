@@ -206,3 +206,15 @@ def test_a_delivery_that_raises_is_reported(fresh_settings, tmp_path, monkeypatc
     monitor._events.append((Notification(()), {}))
     monitor.run(stop)
     assert "delivering a notification failed: ValueError" in messages
+
+
+def test_a_slow_check_does_not_hide_the_answers_that_came_before_it(monkeypatch):
+    monkeypatch.setattr("tiering.monitor.polling.LATE_SECONDS", 0.01)
+    quick = PolledStore("quick", lambda: Sample({REPLICA_LAG: 900.0}), 0)
+    slow = PolledStore("slow", lambda: time.sleep(0.2) or Sample(), 0, is_server=False)
+    poller = Poller([quick, slow], answer_seconds=600)
+
+    poller.poll()
+
+    assert set(poller.state.alerts) == {("ReplicationLags", REPLICA_LAG.of)}
+    assert not poller.state.silent

@@ -77,7 +77,11 @@ def check_health(settings: Settings, extra_checks: Sequence[Check] = (), *, is_g
         if not is_glance:
             time.sleep(BETWEEN_SECONDS)  # rates need two samples
             poller.poll()
-        unanswered = [target for target in targets if target.problem or not target.has_responded]
+        unanswered = [
+            target
+            for target in targets
+            if target.problem or not target.has_responded or target.name in poller.state.silent
+        ]
         problems = {target.name: target.problem or "no answer in time" for target in unanswered}
         notified = {series for target in targets for series in target.last_sample.notified}
     state = poller.state

@@ -82,9 +82,9 @@ class PolledStore:
         if self._thread:
             self._thread.join(max(0.0, seconds))
 
-    def latest_sample(self) -> Sample | None:
-        """Return the latest sample; None if it is stale."""
-        return self.last_sample if time.monotonic() - self._responded < 2 * self._every + LATE_SECONDS else None
+    def latest_sample(self, asked_at: float) -> Sample | None:
+        """Return the latest sample; None if it was stale at `asked_at`, which is a time of the monotonic clock."""
+        return self.last_sample if asked_at - self._responded < 2 * self._every + LATE_SECONDS else None
 
     def unanswered_seconds(self, now: float) -> float:
         """Return the seconds since the start of the first unanswered poll, or 0 if the last poll was answered."""
@@ -153,22 +153,23 @@ class Poller:
 
     def poll(self, now: float | None = None) -> None:
         """Poll every target that is due, evaluate the alerts at `now` (in Unix time), and notify."""
-        deadline = time.monotonic() + self._answer_seconds
+        # Ages count up to the poll's start. Otherwise the wait for one slow check would make all other answers stale.
+        asked_at = time.monotonic()
+        deadline = asked_at + self._answer_seconds
         for target in (*self._targets, self._silence_reader):
             target.start_if_due(now or time.time())
         for target in (*self._targets, self._silence_reader):
             target.wait(deadline - time.monotonic())
         now = now or time.time()
         silenced = self._silenced
-        is_complete = all(
-            target.has_responded and not target.problem and target.latest_sample() for target in self._targets
-        )
-        samples = [sample for target in self._targets if (sample := target.latest_sample()) is not None]
+        latest = {target: target.latest_sample(asked_at) for target in self._targets}
+        failing = [target for target, sample in latest.items() if target.problem or sample is None]
+        is_complete = not failing and all(target.has_responded for target in self._targets)
+        samples = [sample for sample in latest.values() if sample is not None]
         samples.append(self._track_restarts(samples, now))
         values = {series: value for sample in samples for series, value in sample.values.items()}
         counts = {series: count for sample in samples for series, count in sample.counts.items()}
         details = {series: text for sample in samples for series, text in sample.details.items()}
-        failing = [target for target in self._targets if target.problem or not target.latest_sample()]
         silent_servers = {target.name: target.unanswered_seconds(now) for target in failing if target.is_server}
         silent = silent_servers or {target.name: target.unanswered_seconds(now) for target in failing}
         details |= {Series("silence", target.name): f"Cause: {target.problem or 'a timeout'}" for target in failing}
