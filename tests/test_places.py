@@ -115,8 +115,9 @@ def test_shipped_policies_are_the_default_only_beside_an_env_file(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("TIERING_POLICIES", raising=False)
-    for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL", "S3_ACCESS_KEY", "S3_SECRET_KEY"):
+    for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_ACCESS_KEY", "S3_SECRET_KEY"):
         monkeypatch.setenv(f"TIERING_{name}", "set")
+    monkeypatch.setenv("TIERING_S3_URL", "http://127.0.0.1:1")
     # A user with a custom policy who runs from another directory must not lose data to the shipped ages.
     with pytest.raises(PolicyError, match="TIERING_POLICIES"):
         read_policies(load_settings().policies)

@@ -266,7 +266,8 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
 @covers("tiering/monitor/api.py:_notify", "tiering/monitor/outbox.py:_save")
 def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TIERING_MONITOR_FILE", str(tmp_path / "monitor.npz"))
-    for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):
+    monkeypatch.setenv("TIERING_S3_URL", "http://127.0.0.1:1")
+    for name in ("HOT_PG_URL", "WARM_PG_URL"):
         monkeypatch.setenv(f"TIERING_{name}", "postgresql://u@127.0.0.1:1/x")
     with http_receiver() as (http, posts):
         monkeypatch.setenv("TIERING_NOTIFY_URLS", f"json://127.0.0.1:{http}/hook")

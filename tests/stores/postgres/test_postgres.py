@@ -22,17 +22,21 @@ from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, ConnectionPool
 
 
 @pytest.mark.parametrize(
-    "url",
-    ["postgresql+psycopg2://bob:s3cret@h/db", "postgres:/bob:s3cret@h/db", "postgresql://bob:s3%zzcret@h/db"],
+    ("url", "cause"),
+    [
+        ("postgresql+psycopg2://bob:s3cret@h/db", "begins with postgresql.psycopg2://"),
+        ("postgres:/bob:s3cret@h/db", "malformed"),
+        ("postgresql://bob:s3%zzcret@h/db", "malformed"),
+    ],
 )
-def test_malformed_url_is_rejected_without_leaking_its_password(url: str) -> None:
+def test_malformed_url_is_rejected_without_leaking_its_password(url: str, cause: str) -> None:
     database = Postgres(SecretStr(url), "hot PostgreSQL")
-    with pytest.raises(errors.SettingsError, match="malformed") as caught, database.transaction("look", "around"):
+    with pytest.raises(errors.SettingsError, match=cause) as caught, database.transaction("look", "around"):
         pass
     output = str(caught.value) + "".join(traceback.format_exception(caught.value))
     assert "s3cret" not in output
     assert "zzcret" not in output
-    with pytest.raises(errors.SettingsError, match="malformed"):
+    with pytest.raises(errors.SettingsError, match=cause):
         database.connect()
 
 
