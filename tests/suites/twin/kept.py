@@ -222,6 +222,17 @@ KEPT = {
             *(Read(reader="live", day=0, last=0, seed=seed) for seed in range(8)),
         ),
     ),
+    "the labels of a dropped column are renamed before a delete": History(
+        Table(databases=1, key="text", types=("text", "enum")),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Move(transition="warm-to-cold", day=0),
+            Alter(change="drop", seed=0),
+            Migrate(change="rename labels", seed=0),
+            Delete(way="client", day=0, last=1, seed=1),
+        ),
+    ),
     # A flow that quarantines a unit has the cause and its remedy in the receipt, not in its state's message.
     "a flow merges a document that conflicts with its moved version": History(
         Collection(databases=1),

@@ -46,6 +46,8 @@ def run_migration(pair, change, random):
     if change == "update":  # it leaves no trace in the catalog
         may_go_unnoticed |= not pair.setup.layout or sum(map(bool, recent_counts)) < 2
         pair.install()
+    if change == "rename labels" and "enum" not in pair.columns.values():
+        pair.install()  # moved rows may have the labels in a dropped column, which no query reads
     answer = pair.world.tiering("query", f"SELECT * FROM {pair.name}", "--json")
     if REMEDY.search(answer.err):
         pair.counts[f"noticed: {change}"] += 1
