@@ -58,7 +58,7 @@ def find_unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[C
 
     Each maps to the time of the audit record that is now at its position, or to None if there is no such record.
     """
-    links = mark_ledger.chain_links(database, [anchor.position for anchor in anchors])
+    links = mark_ledger.chain_links(database, [anchor.position for anchor in anchors]) if anchors else {}
     links_by_anchor = {anchor: links.get(anchor.position, ("", None)) for anchor in anchors}
     return {anchor: at for anchor, (digest, at) in links_by_anchor.items() if digest != anchor.digest}
 

@@ -164,7 +164,7 @@ def add_unsealed_rows(
     A range with an unfinished move is included even if it has no rows left.
     """
     with stores.hot.transaction("survey", dataset.name) as connection:
-        table = partitions.late_partition(connection, dataset)
+        table = partitions.late_partition(connection, dataset) if dataset.parent else dataset.table
         row_count = max(1, sum(count for _, count in counts))
         size = catalog.row_bytes(connection, dataset.table)
         if chunks := list_chunks(connection, dataset):  # compressed rows are in no file that has statistics of them

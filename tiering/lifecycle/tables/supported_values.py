@@ -13,6 +13,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres.catalog_cache import cache_catalog
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.pieces import count_pieces, split_relation
 from tiering.stores.postgres.round_trip import find_lossy_value, list_doubtful_columns
@@ -48,7 +49,7 @@ def require_supported_values(context: MoveContext) -> None:
     transaction = partial(context.stores.hot.transaction, "measure", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS)
     checks = []
     piece_bytes = _PIECE_BYTES
-    with transaction() as connection:
+    with transaction() as connection, cache_catalog(connection):
         source = _source_table(connection, dataset, unit)
         for member in datasets_in_batch(dataset):
             table = source if member is dataset else member.table

@@ -41,7 +41,6 @@ _LAST_IDS_AND_ROW_COUNTS = f"""
            (SELECT json_object_agg(dataset, row_count)
             FROM (SELECT dataset, sum(row_count)::bigint AS row_count FROM tiering.unit GROUP BY dataset) sums)"""
 
-_NEWEST_VERSIONS = f"SELECT {versions.AS_JSON} FROM tiering.unit_version ORDER BY number DESC LIMIT %s"
 _CHANGING = "SELECT dataset, begin_at FROM tiering.move WHERE state = 'VERIFIED' AND transition = 'delete'"
 
 
@@ -133,9 +132,9 @@ def add_mark(
         [(last_ids, row_counts)] = fetch(connection, _LAST_IDS_AND_ROW_COUNTS, (list(SEQUENCES),))
         # In this order, a correction that commits meanwhile is in at least one of the two lists.
         changing = fetch(connection, _CHANGING)
-        newest = [document for (document,) in fetch(connection, _NEWEST_VERSIONS, (VERSIONS_PER_MARK,))]
+        newest, uncopied = versions.read_for_bucket(connection, VERSIONS_PER_MARK, is_everything=copies_everything)
         mark = Mark(number, token, dict(horizons), last_ids, row_counts or {}, newest, changing)
-        return mark, versions.list_uncopied(connection, is_everything=copies_everything)
+        return mark, uncopied
 
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:

@@ -106,11 +106,15 @@ def next_mark_number(connection: Connection) -> int:
     return int(fetch_value(connection, "SELECT coalesce(max(number), 0) + 1 FROM tiering.mark"))
 
 
-def list_uncopied(connection: Connection, *, is_everything: bool = False) -> list[dict[str, Any]]:
-    """Read the versions that the bucket does not have yet, or else all of them, as JSON objects."""
+def read_for_bucket(
+    connection: Connection, newest_count: int, *, is_everything: bool
+) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Read as JSON objects the newest versions, and those that the bucket does not have yet or else all of them."""
     condition = "true" if is_everything else "NOT is_copied"
-    statement = f"SELECT {AS_JSON} FROM tiering.unit_version WHERE {condition} ORDER BY number"
-    return [document for (document,) in fetch(connection, statement)]
+    statement = f"""SELECT ARRAY(SELECT {AS_JSON} FROM tiering.unit_version ORDER BY number DESC LIMIT %s),
+                           ARRAY(SELECT {AS_JSON} FROM tiering.unit_version WHERE {condition} ORDER BY number)"""
+    [(newest, uncopied)] = fetch(connection, statement, (newest_count,))
+    return newest, uncopied
 
 
 def mark_copied(connection: Connection, numbers: Collection[int]) -> None:
