@@ -1,6 +1,7 @@
 """PostgreSQL's fence holds against a session's own settings, with the guide's privileges and no superuser."""
 
 import re
+import select
 import threading
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -9,6 +10,8 @@ from pathlib import Path
 
 import psycopg2
 import pytest
+from psycopg2.extensions import POLL_READ
+from psycopg2.extras import wait_select
 from pydantic import SecretStr
 
 from tests.regions.guards import config_of, lease_in, running_guard
@@ -121,6 +124,26 @@ def test_the_standby_gets_every_acknowledged_row_of_clients_that_reconnect(clust
         for client in clients:
             client.join()
     assert set(acknowledged) <= set(cluster.sql(cluster.standby, "SELECT id FROM orders", database="shop"))
+
+
+def test_a_slow_login_from_before_the_fence_cannot_write(cluster):
+    fence = fence_of(cluster)
+    with closing(psycopg2.connect(cluster.member_url(cluster.primary, "app"), sslmode="disable", async_=True)) as app:
+        while app.poll() != POLL_READ:  # the client then stalls, while the server waits for its password
+            select.select([], [app], [])
+        select.select([app], [], [])
+
+        with pytest.raises(errors.StoreUnavailable, match="a login has not finished"):
+            fence.block_writes()
+
+        wait_select(app)
+        fence.block_writes()
+        with suppress(psycopg2.Error):
+            app.cursor().execute("BEGIN READ WRITE; INSERT INTO orders DEFAULT VALUES; COMMIT")
+            wait_select(app)
+    fence.allow_writes()
+    wait_until(lambda: writes(cluster))
+    assert admin(cluster, "SELECT count(*) FROM orders") == [(1,)]
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,9 @@ It means the same as `on`, but shows that Tiering made the server read-only, and
 _FENCER = "tiering fence"
 _LIFTER = "tiering lifts a fence"
 _LOGIN_SECONDS = 1
-"""How long a login may take that began before the fence. Until it ends, its session cannot be seen or terminated."""
+"""How long a connection from before the fence may take to begin its login. Until then, it cannot be seen."""
 
+_OPEN_SESSION = "a session that began before the fence is still open"
 _READ_ONLY_DEFAULT = "its fence is only a read-only default, which a client such as Go's lib/pq overrides"
 _PAUSE_MS = 60_000
 """How long a CLIENT PAUSE lasts unless the guard renews it. Expiry is acceptable, as Redis is only a cache."""
@@ -192,7 +193,12 @@ class PostgresFence(WriteFence):
             [(is_early,)] = fetch(connection, _IS_RELOAD_RECENT, (login_seconds,))
             return bool(fetch(connection, _END_CLIENT_SESSIONS)) or is_early
 
-        self._await(has_sessions, "a session that began before the fence is still open")
+        self._await(has_sessions, _OPEN_SESSION)
+        if refuses:
+            # A login that began before the fence is not refused, however long its client or an LDAP server takes.
+            logins = set(fetch(connection, _LOGINS))
+            self._await(lambda: not logins.isdisjoint(fetch(connection, _LOGINS)), "a login has not finished")
+            self._await(has_sessions, _OPEN_SESSION)
 
     def _await(self, is_unfenced: Callable[[], bool], cause: str) -> None:
         if wait_while(is_unfenced, TIMEOUT_SECONDS, POLL_SECONDS):
@@ -393,7 +399,14 @@ _END_CLIENT_SESSIONS = f"""
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity LEFT JOIN pg_roles r ON r.oid = usesysid
 WHERE {_IS_CLIENT} AND pid <> pg_backend_pid() AND application_name <> '{_FENCER}'
       AND coalesce(backend_start < pg_conf_load_time(), true)
+      AND (usesysid IS NOT NULL OR current_setting('is_superuser')::boolean)
 ORDER BY rolsuper NULLS FIRST"""
+# Before PostgreSQL 18, a login shows only in the lock of its transaction. The server allows `authentication_timeout`
+# for a connection's first message and again for its login, so later logins began after the fence.
+_LOGINS = """
+SELECT pid, virtualxid FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
+WHERE locktype = 'virtualxid' AND usesysid IS NULL AND coalesce(backend_type, 'client backend') = 'client backend'
+      AND clock_timestamp() < pg_conf_load_time() + 2 * current_setting('authentication_timeout')::interval"""
 _IS_RELOAD_RECENT = "SELECT abs(extract(epoch FROM clock_timestamp() - pg_conf_load_time())) < %s"
 _SUPERUSER_SESSIONS = """SELECT FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
                          WHERE rolsuper AND backend_type = 'client backend'"""
