@@ -57,7 +57,11 @@ ORDER = "After=network-online.target"
 GUARD_ORDER = """\
 # Not after network-online.target: the guard must fence a replaced primary that boots while the network is down.
 After=network.target
-Before=postgresql.service patroni.service mongod.service"""
+Before=postgresql.service patroni.service mongod.service
+""" + "\n".join(f"Before=postgresql@{number}-main.service postgresql-{number}.service" for number in range(14, 19))
+GUARD_START = """\
+# The databases on this machine start only when the guard is ready to fence them.
+Type=notify"""
 
 RESTART = """\
 Restart=on-failure
@@ -157,7 +161,7 @@ def write_unit(
     return UNIT.format(
         order=GUARD_ORDER if is_guard else ORDER,
         restart=GUARD_RESTART if is_guard else RESTART,
-        start="Type=exec" if command else MAIN_START,
+        start=GUARD_START if is_guard else "Type=exec" if command else MAIN_START,
         # The monitor reports a stopped archiver, but nothing reports the unit in which the monitor runs.
         after_stop="" if command else f"\nExecStopPost={_join_command(python, on_stop)}",
         description=" ".join(["Tiering", *command]),

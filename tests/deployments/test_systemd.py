@@ -85,7 +85,7 @@ def test_a_region_gets_a_unit_for_the_guard_that_spares_its_watchdog(tmp_path):
 
     assert list_commands(site)["tiering-guard"] == "guard"
     lines = (tmp_path / "units" / "tiering-guard.service").read_text().splitlines()
-    assert {"KillMode=process", "Restart=always"} <= set(lines)
+    assert {"KillMode=process", "Restart=always", "Type=notify"} <= set(lines)
     assert "After=network-online.target" not in lines
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -246,13 +248,18 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Two
 def test_guard_fences_a_region_whose_lease_was_revoked(world: TwoRegions) -> None:
     """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")
+    systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    systemd.bind(f"\0tiering-guard-{os.getpid()}")
+    variables = os.environ | {"NOTIFY_SOCKET": f"@tiering-guard-{os.getpid()}"}
     with log.open("w") as stderr:
-        guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=stderr)
+        guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=stderr, env=variables)
     lease = open_failover(load_settings(world.env), POLICY, WEST, print).lease
     cache = RedisCluster.from_url(world.east.redis.url, socket_timeout=1, retry=Retry(NoBackoff(), 0))
     try:
         wait_until(lambda: "is the primary" in log.read_text() or guard.poll() is not None, "the first renewal")
         assert guard.poll() is None, log.read_text()
+        with systemd:
+            assert systemd.recv(100, socket.MSG_DONTWAIT) == b"READY=1"
         tenure = lease.current_tenure()
         assert tenure is not None
         lease.revoke(tenure, WEST)

@@ -12,6 +12,7 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import Json, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
+from tiering.cli.startup import report_ready
 from tiering.model.regions import MONGO_UNCOUNTED, describe_uncounted
 from tiering.model.text import TimeStyle, format_time, plural
 
@@ -140,9 +141,10 @@ def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: 
     table = output.Table(f"data in {plan.to}", ["store", "complete up to"], _complete_until_rows(plan.reached))
     if dry_run:
         output.emit(plan, as_json, table)
-        for text in (*plan.refusals, plan.outlook, *plan.notes):
-            output.note(text)
-        output.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
+        if plan.refusals:
+            output.notes((f"{plan.to} cannot take over:", *plan.refusals))
+        else:
+            output.notes((plan.outlook, *plan.notes, f"To approve: --approve NAME --confirm {plan.phrase!r}"))
         raise typer.Exit(output.DIFFERENCES if plan.refusals else 0)
     result = run_switch(settings, operation, plan, approve, confirm)
     steps = output.Table(f"{result.to} has replaced {result.old}", ["step", "seconds"], result.seconds)
@@ -296,7 +298,9 @@ def guard(as_json: Json = False) -> None:
     """
     from tiering.regions import RegionGuard
 
-    document = run_in_foreground(RegionGuard(_log))
+    service = RegionGuard(_log)
+    report_ready()
+    document = run_in_foreground(service)
     output.emit(document, as_json, output.record_table("", document))
 
 

@@ -36,6 +36,13 @@ def start_platform(directory: Path, report: Report) -> object:
     return startup.start_platform(directory, report)
 
 
+def report_ready() -> None:
+    """Tell systemd that this service has started, if its unit waits for that."""
+    from deployments.runtime import unit_status
+
+    unit_status.report_ready(unit_status.take_notify_socket())
+
+
 def describe_addresses(directory: Path) -> str:
     """Return text that lists the URLs of the running installation's web pages, and how to log in to them."""
     from deployments.runtime import summary

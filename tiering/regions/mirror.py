@@ -75,8 +75,8 @@ These objects are written again even into a bucket whose contents were lost.
 _TAIL_KEYS = 32
 """How many of a folder's last keys are listed again in each poll. Parallel WAL uploads appear out of order."""
 
-_PRIMARY_AGE_SECONDS = 30.0
-"""How old the answer that this region is the primary may be when it writes. A lease lasts longer."""
+_PRIMARY_AGE_SECONDS = 2.0
+"""How old the answer that this region is the primary may be when it writes. A failover takes longer."""
 
 _DAY_SECONDS = 86_400
 _KEYS_PER_RECORD = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from tiering.model.regions import Copy, Picture, RegionPolicy, Role, SwitchPlan
+from tiering.model.regions import FENCED, READ_ONLY, Copy, Picture, RegionPolicy, Role, SwitchPlan
 from tiering.regions.plan.status import DATABASES
 
 
@@ -35,6 +35,8 @@ def plan_failover(
         refusals.append(f"the stores of {to} are not configured: create .env.{to}")
     if not is_begun:
         refusals += [f"{copy.store}: {copy.why_not}" for copy in databases if copy.why_not]
+        if to != old and any(copy.why_not in (FENCED, READ_ONLY) for copy in databases):
+            refusals.append("turn the former primary into a replica first (docs/optional/regions.md#failback)")
 
     reached = tuple((copy.store, copy.reached) for copy in copies)
     is_planned = _is_region_up(status, old)
