@@ -289,7 +289,7 @@ class MongoBackups(StoreBackups):
     def _reach(self, backup: Backup, ranges: Sequence[LogRange]) -> OplogPosition:
         """Return the first oplog position that cannot be restored from a backup and these ranges."""
         reach = contiguous_end(backup, ranges)
-        return min(reach, find_mixture(self.catalogue, ranges, OplogPosition.parse(backup.ends)) or reach)
+        return min(reach, find_mixture(self.catalogue, ranges, backup) or reach)
 
     def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
         """Return the latest time that is recoverable from a backup and these oplog ranges."""
@@ -322,7 +322,7 @@ class MongoBackups(StoreBackups):
                 return [f"a new full backup is needed: timeline {self.timeline} has no backup"]
             newest = on_timeline[-1]
         ranges = self.catalogue.logs(self.store, self.source, newest.incarnation)
-        if mixed_at := find_mixture(self.catalogue, ranges, OplogPosition.parse(newest.ends)):
+        if mixed_at := find_mixture(self.catalogue, ranges, newest):
             return [f"a new full backup is needed: {MIXED} from {mixed_at} on"]
         return _describe_first_gap(newest, ranges)
 

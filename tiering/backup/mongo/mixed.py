@@ -14,17 +14,19 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.ranges import read_range
 from tiering.backup.stores.mongo.replayable import is_staging_write
 from tiering.errors import KeyMissing, NotFound
-from tiering.model.backup import LogRange
+from tiering.model.backup import Backup, LogRange
 from tiering.stores.mongo.server.entries import merge_entries
 from tiering.stores.mongo.server.position import OplogPosition
 
 MIXED = "the archived oplog mixes the histories of two primaries"
 
 
-def first_difference(parts: Sequence[tuple[LogRange, bytes]], after: OplogPosition) -> OplogPosition | None:
-    """Return the first position after `after` that one range has, and another range that covers it lacks."""
-    if len(parts) < 2:
+def first_difference(parts: Sequence[tuple[LogRange, bytes]], backup: Backup) -> OplogPosition | None:
+    """Return the first position after a backup that one range has, and another range that covers it lacks."""
+    # SecantusDB, the substitute of earlier releases, had no failovers, but could log a transaction late.
+    if len(parts) < 2 or "embedded" in backup.facts:
         return None
+    after = OplogPosition.parse(backup.ends)
     contents = []
     for span, data in parts:
         # Whether a write to a restore's staging collection is archived depends on where its range ends.
@@ -40,11 +42,12 @@ def first_difference(parts: Sequence[tuple[LogRange, bytes]], after: OplogPositi
     return min(lacking, default=None)
 
 
-def find_mixture(catalogue: Catalogue, ranges: Sequence[LogRange], after: OplogPosition) -> OplogPosition | None:
-    """Return the first position after `after` at which the ranges of one timeline have two histories, or None.
+def find_mixture(catalogue: Catalogue, ranges: Sequence[LogRange], backup: Backup) -> OplogPosition | None:
+    """Return the first position after a backup at which the ranges of one timeline have two histories, or None.
 
     A discarded history stops in the middle of the surviving one, so ranges are read only around such a dead end.
     """
+    after = OplogPosition.parse(backup.ends)
     spans = [(OplogPosition.parse(span.begins), OplogPosition.parse(span.ends), span) for span in ranges]
     spans = [(begins, ends, span) for begins, ends, span in spans if ends > after.following]
     dead_ends = {ends for _, ends, _ in spans} - {begins for begins, _, _ in spans}
@@ -55,6 +58,6 @@ def find_mixture(catalogue: Catalogue, ranges: Sequence[LogRange], after: OplogP
         since = min(begins for begins, _ in across)
         nearby = [span for begins, ends, span in spans if ends > since and begins < dead_end]
         with suppress(NotFound, KeyMissing):  # merged meanwhile, or reported by the other checks
-            if position := first_difference([(span, read_range(catalogue, span)) for span in nearby], after):
+            if position := first_difference([(span, read_range(catalogue, span)) for span in nearby], backup):
                 return position
     return None

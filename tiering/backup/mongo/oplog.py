@@ -163,7 +163,7 @@ def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
     if not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline):
         return True
     ranges = catalogue.logs(StoreName.MONGODB, progress.source, progress.incarnation)
-    return find_mixture(catalogue, ranges, OplogPosition.parse(on_timeline[0].ends)) is not None
+    return find_mixture(catalogue, ranges, on_timeline[0]) is not None
 
 
 def merge_small_ranges(

@@ -449,7 +449,7 @@ def read_oplog(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[Ra
     begins = OplogPosition.parse(plan.backup.ends)
     for group in _overlapping_groups(plan.ranges):
         parts = [(span, _read_checked_range(catalogue, span, plan)) for span in group]
-        mixed_at = first_difference(parts, begins)
+        mixed_at = first_difference(parts, plan.backup)
         until = min(plan.until, mixed_at.preceding) if mixed_at else plan.until
         entries = merge_entries(data for _, data in parts)
         yield [(position, raw) for position, raw in entries if begins < position <= until]
