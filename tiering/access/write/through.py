@@ -108,6 +108,15 @@ class WriteThrough:
             StoreUnavailable: The hot database is down, or both Redis and the database with Tiering's metadata are.
                 Nothing was written, unless the outage began during the call.
         """
+        try:
+            return await self._write(dataset, rows, seconds)
+        except errors.PermanentError:
+            # Nothing was written. The statement may have been built for columns that a migration has changed since.
+            if not await self._directory.has_changed_shape(dataset, seconds):
+                raise
+        return await self._write(dataset, rows, seconds)
+
+    async def _write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
         shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
         key = shape.key if shape is not None else ("_id",)
         for row in rows:
@@ -214,11 +223,7 @@ class WriteThrough:
             pack_documents(rows)  # so that none is written if one cannot be encoded
             await self._documents.put(dataset.hot_collection, rows, seconds=seconds, may_exist=True)
             return []
-        try:
-            return await self._insert(dataset, shape, rows, seconds)
-        except errors.SchemaMismatch:
-            self._directory.forget_shape(dataset.name)
-            raise
+        return await self._insert(dataset, shape, rows, seconds)
 
     async def _insert(self, dataset: Dataset, shape: TableShape, rows: Sequence[Row], seconds: float) -> list[Row]:
         """Upsert rows and return them as stored, except for those that a trigger suppressed."""
