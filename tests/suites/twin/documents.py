@@ -48,7 +48,10 @@ class Documents(Pair):
         self.world.execute(f"CREATE TABLE typed ({', '.join(f'{c} {TYPES[t].sql}' for c, t in self.columns.items())})")
 
     def typed_twin(self):
-        rows = [tuple(fields.as_columns(document, self.setup.time_format).values()) for document in self.twin.find()]
+        rows = [
+            (*(fields.as_columns(one, self.setup.time_format) | {"_id": fields.sortable_id(one["_id"])}).values(),)
+            for one in self.twin.find()
+        ]
         self.world.execute("DELETE FROM typed")
         self.world.call(self.world.postgres["hot"].copy_records_to_table, "typed", records=rows)
         # asyncpg writes the first instant of the year 1 as -infinity.

@@ -170,5 +170,12 @@ def id_text(value):
     return str(value) if is_itself else _canonical_json(value)
 
 
+def sortable_id(value):
+    """Put a prefix before a number's text, with which it sorts by its value and before all other `_id`s."""
+    if not isinstance(value, int | float | Decimal128):
+        return id_text(value)
+    return f"\x01{Decimal(str(value)):030.2f}\x01{id_text(value)}"
+
+
 def _canonical_json(value):
     return json_util.dumps(value, json_options=json_util.CANONICAL_JSON_OPTIONS)

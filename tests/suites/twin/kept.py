@@ -230,7 +230,15 @@ KEPT = {
             Move(transition="warm-to-cold", day=0),
             Alter(change="drop", seed=0),
             Migrate(change="rename labels", seed=0),
-            Delete(way="client", day=0, last=1, seed=1),
+            *(Delete(way="client", day=0, last=1, seed=seed) for seed in range(4)),
+        ),
+    ),
+    "the client writes after a column has been replaced by one of another type": History(
+        Table(databases=1, key="text", types=("text", "enum")),
+        (
+            Write(way="real_time", day=3, slots=ALL, seed=1),
+            Migrate(change="cast", seed=0),
+            Write(way="real_time", day=3, slots=ALL, seed=2),
         ),
     ),
     # A flow that quarantines a unit has the cause and its remedy in the receipt, not in its state's message.

@@ -47,7 +47,9 @@ def run_migration(pair, change, random):
         may_go_unnoticed |= not pair.setup.layout or sum(map(bool, recent_counts)) < 2
         pair.install()
     if change == "rename labels" and "enum" not in pair.columns.values():
-        pair.install()  # moved rows may have the labels in a dropped column, which no query reads
+        # Moved rows may have the labels in a dropped column. No query reads it, so only doctor asks for a conversion.
+        for remedy in list(REMEDY.finditer(pair.world.tiering("doctor", "--json").out))[:1]:
+            follow_remedy(pair, remedy[0], {})
     answer = pair.world.tiering("query", f"SELECT * FROM {pair.name}", "--json")
     if REMEDY.search(answer.err):
         pair.counts[f"noticed: {change}"] += 1

@@ -218,7 +218,12 @@ def _as_stored(pair, columns, relation, *parameters, is_text=False):
     casts = [f"{v}::{TYPES[name].sql}" if is_text else v for v, name in zip(names, columns.values(), strict=True)]
     values = (f"{stored(cast, name)} AS {v}" for v, cast, name in zip(names, casts, columns.values(), strict=True))
     rows = pair.world.fetch(f"SELECT {', '.join(values)} FROM {relation} AS t ({', '.join(names)})", *parameters)
-    return [dict(zip(columns, row.values(), strict=True)) for row in rows]
+    return [dict(zip(columns, map(_without_sort_prefix, row.values()), strict=True)) for row in rows]
+
+
+def _without_sort_prefix(value):
+    """Undo `fields.sortable_id`."""
+    return re.sub("^\x01[0-9.]{30}\x01", "", value) if isinstance(value, str) else value
 
 
 def _parse(pair, columns, rows):

@@ -277,7 +277,15 @@ class Tables(Updates, Pair):
 
     def move(self, transition, day, by_flow=False):
         self.confirm_values()
-        super().move(transition, day, by_flow)
+        try:
+            super().move(transition, day, by_flow)
+        except Failed as refusal:
+            # In so small a table, one write can look like a migration. If it was one, the later reads will differ.
+            if "was updated throughout the table" not in str(refusal):
+                raise
+            self.counts["false alarms: update"] += 1
+            follow_remedy(self, str(refusal), {})
+            super().move(transition, day, by_flow)
 
     def delete(self, way, day, last, seed):
         self.confirm_values()
