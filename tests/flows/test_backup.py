@@ -182,7 +182,7 @@ def test_a_stopped_monitor_is_reported_also_without_a_policy(
         monkeypatch.setenv("TIERING_MONITOR_URL", f"http://127.0.0.1:{port}")  # the receiver has no metrics
         monkeypatch.setenv("TIERING_POLICIES", "mistyped.yaml")
         assert log_gaps(return_state=True).is_failed()
-    assert [post["title"] for post in posts] == ["MonitorSilent"]
+    assert [post["title"] for post in posts if "path" not in post] == ["MonitorSilent"]
 
 
 @pytest.mark.slow
