@@ -21,7 +21,7 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor.api import Monitor
 from tiering.monitor.plan.notices import Notification, format_notification
 from tiering.monitor.plan.replicas import ReplicaTracker
-from tiering.monitor.polling import PolledStore, Poller
+from tiering.monitor.polling import LATE_SECONDS, PolledStore, Poller
 from tiering.monitor.stores.collectors import collect_mongo, collect_postgres
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.postgres.connection import Postgres, fetch_value
@@ -208,10 +208,10 @@ def test_a_delivery_that_raises_is_reported(fresh_settings, tmp_path, monkeypatc
     assert "delivering a notification failed: ValueError" in messages
 
 
-def test_a_slow_check_does_not_hide_the_answers_that_came_before_it(monkeypatch):
-    monkeypatch.setattr("tiering.monitor.polling.LATE_SECONDS", 0.01)
+@pytest.mark.slow
+def test_a_slow_check_does_not_hide_the_answers_that_came_before_it():
     quick = PolledStore("quick", lambda: Sample({REPLICA_LAG: 900.0}), 0)
-    slow = PolledStore("slow", lambda: time.sleep(0.2) or Sample(), 0, is_server=False)
+    slow = PolledStore("slow", lambda: time.sleep(LATE_SECONDS + 0.1) or Sample(), 0, is_server=False)
     poller = Poller([quick, slow], answer_seconds=600)
 
     poller.poll()

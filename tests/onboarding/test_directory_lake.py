@@ -284,6 +284,11 @@ def test_one_setting_names_a_bucket_and_no_files_bucket_is_created(new_site, fre
     assert "never-created" not in [bucket["Name"] for bucket in stack.s3.client().list_buckets()["Buckets"]]
 
 
+def test_doctor_finds_no_fault_in_a_table_before_the_first_install(new_site):
+    remarks = new_site.tiering("doctor", "--json").json["remarks"]
+    assert {remark["verdict"] for remark in remarks if remark["server"] == "public.orders"} == {"ok"}
+
+
 def test_a_move_to_a_bucket_is_resumed_after_a_kill_in_each_phase(site, fresh_settings):
     site.ok("compact")
     site.reach_s3(fresh_settings)

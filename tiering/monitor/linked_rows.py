@@ -9,6 +9,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset, Unit
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import fetch, identifier
@@ -20,6 +21,9 @@ UNITS_MAX = 12
 
 def check_linked_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Report the foreign keys that connect rows which their time range has left behind with rows outside that range."""
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        if not is_ledger_installed(connection):
+            return
     if not dataset.table or not (bounds := sorted(stores.ledger.unit_bounds(dataset.name))):
         return
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
