@@ -155,7 +155,9 @@ def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person
         # Beside the surviving lake, the reconcile also takes back later cold rows, which have no other copy.
         mongo = f"mongodb={site.setting('hot_mongo_url')}"
         recovered = site.recover(target, "--into", mongo, "--into", "lake=in-place")
-        assert recovered.code == 0, recovered.err
+        assert recovered.code == 3, recovered.err
+        reported = re.findall(r"(\S+) +1  these rows were written after the restored time", recovered.out)
+        assert reported == [f"{dataset}/{month(number):%F}" for dataset in DATASETS for number in range(1, 7)]
         for dataset in DATASETS:
             assert [row for row in rows_of(site, dataset) if row <= twin[-1]] == twin
 

@@ -100,7 +100,8 @@ def test_a_table_on_a_nearly_full_disk_gets_smaller(fresh_settings, tmp_path):
     size = "SELECT pg_total_relation_size('events')"
     shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("window: 1d", "window: 0h, disk_budget: 1MB"))
     [(first_size,)] = shop.own(size)
-    Shell(shop.directory).follow("full-disk-or-bucket", "A nearly full disk")
+    answer = {"--no-rewrite": "--no-rewrite --yes"}  # the reader answers in a terminal
+    Shell(shop.directory).follow("full-disk-or-bucket", "A nearly full disk", fill=answer)
     assert shop.own(size)[0][0] < 0.4 * first_size
     assert not shop.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'tier_trash'")
     shop.assert_same_answer("events")
