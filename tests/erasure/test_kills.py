@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 
 from tests.erasure.sites import TABLES
 from tests.suites.history.kill import run_killed
+from tests.support.fakes import Tripwire, Wired
 from tests.support.seeds import choose_seed
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.personal_data import PERSON, fill, open_people
@@ -18,6 +20,7 @@ from tiering.erasure.api import erase_person, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import run_fsck
+from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -57,3 +60,20 @@ def test_rerun_completes_a_killed_erasure(fresh_settings: Settings, tmp_path: Pa
         assert found.items() <= erased.items()
         assert [f for f in run_fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
         assert check_chain(people.stores) == []
+
+
+def test_rerun_records_the_files_that_an_interrupted_erasure_had_deleted(fresh_settings: Settings) -> None:
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with open_people(fresh_settings, only=TABLES) as people:
+        fill(people, users=10)
+        wire = Tripwire(interrupt)
+        wire.arm(1, after=True, name=("", "objects.delete"))
+        wired = replace(people.stores, objects=Wired(people.stores.objects, "objects", wire))
+        with pytest.raises(KeyboardInterrupt):
+            erase_person(wired, DataSubject(PERSON), "request 27", "test", NOW)
+        assert {f.code for f in run_fsck(people.stores, NOW).findings if not f.is_note} == {FindingCode.MISSING_TRASH}
+
+        assert erase_person(people.stores, DataSubject(PERSON), "request 27", "test", NOW)["complete"]
+        assert [f for f in run_fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []

@@ -37,7 +37,11 @@ from tiering.model.subjects import SubjectColumn
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.ledger import erasures as erasure_ledger
+from tiering.stores.ledger.objects import forget_objects
+from tiering.stores.ledger.records import TrashRecord, TrashStore
+from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.partitions import relation_exists
 
 ROUNDS_MAX = 5
 
@@ -289,11 +293,17 @@ def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
 
 def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     """Record for the certificate which locations were erased, and which were kept because of a hold or lock."""
-    remaining_places = {item.place for item in plan.found}
+    recorded = erasure_ledger.list_places(stores.warm, erasure.erasure_id)
+    places = {place["place"] for place in recorded if place["state"] == "FOUND"} - {item.place for item in plan.found}
+    # A run that was killed just after it had destroyed an old copy could not record that.
+    destroyed = [item for item in stores.ledger.trash() if item.location in places and _is_destroyed(stores, item)]
     with stores.warm.transaction("conclude", "erasure") as connection:
-        for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):
-            if place["state"] == "FOUND" and place["place"] not in remaining_places:
-                erasure_ledger.record_outcome(connection, erasure.erasure_id, place["place"], {})
+        for place in places:
+            erasure_ledger.record_outcome(connection, erasure.erasure_id, place, {})
+        for item in destroyed:
+            set_reclaimed(connection, item.store, item.location, is_gone=True)
+            if item.store == TrashStore.LAKE:
+                forget_objects(connection, stores.lake_bucket, [stores.key(item.location)])
         for obstacle in plan.obstacles:
             erasure_ledger.record_place(
                 connection,
@@ -306,3 +316,13 @@ def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan)
             )
             details = {"reason": obstacle.reason, "until": obstacle.until}
             erasure_ledger.record_outcome(connection, erasure.erasure_id, obstacle.place, details, "KEPT")
+
+
+def _is_destroyed(stores: Stores, item: TrashRecord) -> bool:
+    if item.store == TrashStore.LAKE:
+        return not any(stores.objects.versions_of(stores.key(item.location)))
+    if item.store not in (TrashStore.HOT, TrashStore.WARM):
+        return False  # an erasure deletes documents from a collection, but does not drop it
+    database = stores.hot if item.store == TrashStore.HOT else stores.warm
+    with database.transaction("check", item.location, read_only=True) as connection:
+        return not relation_exists(connection, item.location)
