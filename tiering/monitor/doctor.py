@@ -104,10 +104,9 @@ def examine_installation(
     is_ready = all(remark.topic != "answer" for remark in remarks) and any(
         (remark.server, remark.topic, remark.verdict) == ("ledger", "version", DoctorVerdict.OK) for remark in remarks
     )
-    problems = [remark.text for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     alerts = check_alerts(settings, extra_checks, is_ready=is_ready)
-    # An alert that only quotes a problem from above would be counted as a second problem.
-    return [*remarks, *(alert for alert in alerts if not any(text in alert.text for text in problems))]
+    # The remarks above already list each unfinished operation, so its alert would count it a second time.
+    return [*remarks, *(alert for alert in alerts if alert.topic != "WorkUnfinished")]
 
 
 def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
