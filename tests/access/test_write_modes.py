@@ -1,5 +1,6 @@
 """The client's write modes accept and refuse the same values, and store what an upsert into one table would."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
@@ -60,3 +61,15 @@ def test_rows_of_one_call_keep_the_columns_that_each_omits(opened):
         assert site.sql(stored, (mode,)) == [(6.0, [1], [1, 2], "a"), (2.0, [2], [3], "b"), (3.0, None, None, "new")]
     with pytest.raises(errors.PermanentError, match="too long"):
         access.write("technical_indicators", [a | {"note": "four"}], budget=60)
+
+
+@pytest.mark.slow
+def test_simultaneous_writes_follow_a_change_of_a_columns_type(opened):
+    site, access = opened
+    site.sql("ALTER TABLE hot.market_bars ADD note integer")
+    access.write("market_bars", [BAR | {"note": 1}], budget=60)
+    site.sql("ALTER TABLE hot.market_bars ALTER note TYPE text")
+    rows = [BAR | {"symbol": f"S{number}", "note": "text"} for number in range(8)]
+    with ThreadPoolExecutor(len(rows)) as pool:
+        list(pool.map(lambda row: access.write("market_bars", [row], budget=60), rows))
+    assert site.sql("SELECT count(*) FROM hot.market_bars WHERE note = 'text'") == [(len(rows),)]

@@ -241,15 +241,14 @@ class DatasetDirectory:
         self.forget_shape(dataset.name)  # there may be a new column
         return await self.shape(dataset, seconds)
 
-    async def has_changed_shape(self, dataset: Dataset, seconds: float) -> bool:
-        """Read a table's columns again, and return whether they differ from the cached ones."""
-        if (cached := self._shapes.get(dataset.name)) is None:
-            return False
+    async def reload_if_changed(self, dataset: Dataset, used: TableShape, seconds: float) -> TableShape | None:
+        """Read a table's columns again, and return them if they differ from those that a statement `used`."""
         self.forget_shape(dataset.name)
         try:
-            return (await self.shape(dataset, seconds)).signature != cached.signature
+            shape = await self.shape(dataset, seconds)
         except errors.TieringError:
-            return False
+            return None
+        return shape if shape.signature != used.signature else None
 
     async def live_columns(self, dataset: Dataset, shape: TableShape, seconds: float) -> Set[str]:
         """Return the names of the hot table's columns that the dataset's `live` view shows correctly.

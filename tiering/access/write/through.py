@@ -108,16 +108,16 @@ class WriteThrough:
             StoreUnavailable: The hot database is down, or both Redis and the database with Tiering's metadata are.
                 Nothing was written, unless the outage began during the call.
         """
+        shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
         try:
-            return await self._write(dataset, rows, seconds)
+            return await self._write(dataset, shape, rows, seconds)
         except errors.PermanentError:
             # Nothing was written. The statement may have been built for columns that a migration has changed since.
-            if not await self._directory.has_changed_shape(dataset, seconds):
+            if shape is None or (new_shape := await self._directory.reload_if_changed(dataset, shape, seconds)) is None:
                 raise
-        return await self._write(dataset, rows, seconds)
+        return await self._write(dataset, new_shape, rows, seconds)
 
-    async def _write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
-        shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
+    async def _write(self, dataset: Dataset, shape: TableShape | None, rows: Sequence[Row], seconds: float) -> Written:
         key = shape.key if shape is not None else ("_id",)
         for row in rows:
             if missing := [name for name in key if row.get(name) is None]:
