@@ -25,6 +25,7 @@ from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, fetch
 
 _IDENTIFIER = re.compile(r"system identifier: +(\d+)")
+_TIMELINE = re.compile(r"checkpoint's TimeLineID: +(\d+)")
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _CHANGE = re.compile(r"(MULTI_INSERT|INSERT|HOT_UPDATE|UPDATE|DELETE)\b")
 _COUNT = re.compile(r"ntuples: (\d+)")
@@ -54,8 +55,11 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
         PermanentError: `old_dir` is not a PostgreSQL data directory.
     """
     tools = PgTools(find_postgres_bin())
-    system_id = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old_dir, subject=str(old_dir)))
-    new_url = _find_successor(old_dir, system_id[1] if system_id else "", servers)
+    control = tools.run("pg_controldata", "-D", old_dir, subject=str(old_dir))
+    system_id, old_timeline = _IDENTIFIER.search(control), _TIMELINE.search(control)
+    new_url = _find_successor(
+        old_dir, system_id[1] if system_id else "", int(old_timeline[1]) if old_timeline else 0, servers
+    )
 
     facts = WalServer(new_url).facts()
     wal_dir = old_dir / "pg_wal"
@@ -81,7 +85,7 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
     return sorted(_resolve_table_names(total, new_url), key=lambda lost: (lost.database, lost.table))
 
 
-def _find_successor(old_dir: Path, system_id: str, servers: Iterable[SecretStr]) -> SecretStr:
+def _find_successor(old_dir: Path, system_id: str, old_timeline: int, servers: Iterable[SecretStr]) -> SecretStr:
     """Return the reachable server of the old primary's cluster that is on the newest timeline."""
     timelines: dict[SecretStr, int] = {}
     outages = []
@@ -93,7 +97,8 @@ def _find_successor(old_dir: Path, system_id: str, servers: Iterable[SecretStr])
             continue
         if position.system_id == system_id:
             timelines[url] = position.timeline
-    if timelines:
+    # A server on the old timeline is the fenced old primary itself, or one of its replicas.
+    if timelines and (max(timelines.values()) > old_timeline or not outages):
         return max(timelines, key=timelines.__getitem__)
     if outages:
         hint = "Run this where the new primary can be reached. Do not start the old primary's server."
