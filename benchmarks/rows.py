@@ -21,6 +21,8 @@ AIMS = frozenset(
         "export_rows_per_s_avx2",
         "ordinary_rows_per_s",
         "events_beside_copy_rows_per_s",
+        "documents.hot_to_warm_per_cpu_s",
+        "documents.warm_to_cold_per_s",
         "backup.full_whole_process",
         "flow.idle_stack_mb",
         "gateway.total_mb",
