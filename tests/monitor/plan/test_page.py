@@ -20,6 +20,7 @@ from tiering.model.backup import (
 )
 from tiering.model.holds import Hold
 from tiering.model.recovery import Objective, Probe, Window
+from tiering.model.space import SpaceUsage
 from tiering.model.watched import Series
 from tiering.monitor.plan.attention import CRITICAL, WARNING, AttentionItem, merge_issues, recovery_issues
 from tiering.monitor.plan.cost import forecast_costs
@@ -86,6 +87,15 @@ def test_forecast_equals_running_the_planner_for_a_year(stalled_days):
         tiers = [one.tier for one in homes.values() if one.tier is not Tier.EXPIRED]
         costs = {"hot": 10 * tiers.count("hot"), "warm": 4 * tiers.count("warm"), "cold": tiers.count("cold") / 8}
         assert (month.tiers, month.all_hot) == (pytest.approx(costs), pytest.approx(10 * len(tiers)))
+
+
+def test_a_moved_partition_saves_nothing_while_it_is_in_the_trash():
+    maps = [mapped([home(1, Tier.HOT), home(100, Tier.COLD)])]
+    swept = forecast_costs(maps, PRICES, NOW)
+    kept = forecast_costs(maps, PRICES, NOW, [SpaceUsage(trash_bytes=home(100, Tier.HOT).size_bytes)])
+    assert kept[0].tiers == {"hot": 20, "warm": 0, "cold": 1 / 8}
+    assert kept[0].saving < 0 < swept[0].saving
+    assert kept[1:] == swept[1:]
 
 
 def test_untiered_range_stays_hot_in_the_forecast():

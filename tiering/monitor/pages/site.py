@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote
 from tiering import errors
 from tiering.config.prefect_api import start_page
 from tiering.model import Tier
+from tiering.model.space import SpaceUsage
 from tiering.monitor.pages.charts import cost_chart, metric_chart
 from tiering.monitor.pages.rendering import render
 from tiering.monitor.pages.sources import CollectedValue, PageSources, UnitRow
@@ -124,7 +125,9 @@ class MonitorSite:
         if problems := self.delivery_problems():
             remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
             issues.append(AttentionItem(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
-        months = forecast_costs(maps, data.value.prices, data.at) if data.value and data.at else []
+        months = []
+        if data.value and data.at:
+            months = forecast_costs(maps, data.value.prices, data.at, data.value.space.values())
         stored_bytes = {}
         for tier in TIERS:
             stored_bytes[tier] = sum(data_map.totals[tier].size_bytes for data_map in maps)
@@ -192,7 +195,7 @@ def _dataset_context(sources: PageSources, name: str, options: Mapping[str, str]
         "data": data,
         "units": units,
         "map": own_map,
-        "cost": forecast_costs([own_map], data.value.prices, data.at)[0]
+        "cost": forecast_costs([own_map], data.value.prices, data.at, [data.value.space.get(name, SpaceUsage())])[0]
         if own_map and data.value and data.at
         else None,
         "counts": {label: len(rows) for label, rows in matching.items() if rows or label == show},

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from tiering.lifecycle.plan import DEFAULT_SIZE_RATIOS, GIB
 from tiering.model import Dataset, Prices, Span, StorageClass, Tier, Transition
+from tiering.model.space import SpaceUsage
 from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, LifecycleStage, Units, unix_time
 from tiering.policy.spans import add_span, subtract_span
 
@@ -54,10 +55,17 @@ class MonthlyCost:
         return 1 - self.total / self.all_hot if self.all_hot else 0.0
 
 
-def forecast_costs(maps: Iterable[DatasetMap], prices: Prices, now: datetime) -> list[MonthlyCost]:
-    """Return the monthly storage cost at `now`, followed by a forecast for each of the next twelve months."""
+def forecast_costs(
+    maps: Iterable[DatasetMap], prices: Prices, now: datetime, usages: Iterable[SpaceUsage] = ()
+) -> list[MonthlyCost]:
+    """Return the monthly storage cost at `now`, followed by a forecast for each of the next twelve months.
+
+    The old copies that `usages` count are paid for today, but will be gone in a month.
+    """
     times = [add_span(now, Span(months=number)) for number in range(MONTHS + 1)]
     costs = np.zeros((len(times), len(TIERS) + 1))
+    trash_bytes = sum(usage.trash_bytes for usage in usages)
+    costs[0, TIERS.index(Tier.HOT)] = trash_bytes * _stage_price(prices, LifecycleStage.HOT) / GIB
     for data_map in maps:
         if len(data_map.units):
             costs += _dataset_costs(data_map, prices, times)
