@@ -57,6 +57,10 @@ def test_gridfs_is_refused(site):
 
 @slow
 def test_a_change_stream_needs_an_acknowledgement(site):
+    def list_findings():  # the alert about the failed run quotes its error until a run succeeds
+        remarks = site.tiering("doctor", "--json").json["remarks"]
+        return str([remark for remark in remarks if remark["topic"] != "JobFailed"])
+
     site.fill()
     with site.database.leads.watch():
         site.assert_refused_alike("leads", "the change streams on leads")
@@ -65,9 +69,9 @@ def test_a_change_stream_needs_an_acknowledgement(site):
         assert (site.tiering("run", "hot-to-warm", "--at", NOW).code, stream.try_next()) == (1, None)
         site.set_policy(("unit:", "acknowledge: [change_streams], unit:"))
         site.ok("install")
-        assert "change stream" not in site.tiering("doctor", "--json").out
+        assert "change stream" not in list_findings()
         site.set_policy()  # like the policy of an earlier release
-        assert "change stream" in site.tiering("doctor", "--json").out
+        assert "change stream" in list_findings()
         site.tier()
     assert (len(site.raw("leads")), site.count("leads")) == (10, 30)
 
