@@ -84,7 +84,9 @@ class PolledStore:
 
     def latest_sample(self, asked_at: float) -> Sample | None:
         """Return the latest sample; None if it was stale at `asked_at`, which is a time of the monotonic clock."""
-        return self.last_sample if asked_at - self._responded < 2 * self._every + LATE_SECONDS else None
+        # A target that has failed since then was not merely kept waiting by a slower one.
+        age = (time.monotonic() if self.problem else asked_at) - self._responded
+        return self.last_sample if age < 2 * self._every + LATE_SECONDS else None
 
     def unanswered_seconds(self, now: float) -> float:
         """Return the seconds since the start of the first unanswered poll, or 0 if the last poll was answered."""
