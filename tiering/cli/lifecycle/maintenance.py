@@ -188,7 +188,7 @@ def sweep(
     with run_as_job("tiering sweep", "sweep", is_whole=not dry_run), open_current_stores() as stores:
         if accept_expiry is not None:
             count = accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
-            output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
+            output.note(f"Accepted the expiry of {plural(count, 'unit')}; they are now kept only as long as usual.")
         confirm_future(
             now, yes or dry_run, "Delete", lambda: _deleted_table(run_sweep(stores, now, "", dry_run=True), True)
         )
