@@ -5,8 +5,9 @@ the service's password is in PostgreSQL's user mapping. The service reads the pa
 password stays valid after restores and failovers.
 
 The password alone is not enough to protect the data, because members of `pg_read_all_data` can read it and can call the
-functions that Tiering's views call. Each request must therefore also carry a secret token for its dataset. Row-level
-security hides the tokens from `pg_read_all_data`, and a view reads its token with the privileges of the view's owner.
+functions that Tiering's views call. Each request must therefore also carry a secret token for its dataset. If the
+dataset has row-level security, that also hides its token from `pg_read_all_data`. A view reads its token with the
+privileges of the view's owner.
 """
 
 from __future__ import annotations
