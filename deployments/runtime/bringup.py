@@ -44,6 +44,7 @@ from deployments.runtime.prefect_settings import (
     SERVER_TUNING,
     minimal_ca_bundle,
 )
+from deployments.runtime.service_status import read_statuses
 from deployments.runtime.services import STANDBY_VARIABLE
 from tiering import launch
 from tiering.backup import back_up_migrated, sources_of
@@ -264,17 +265,18 @@ def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
 
 
 def _choose_standbys(project: Path, given: Collection[str]) -> list[str]:
-    """List the services that use an external server, and that the policy's `automatic_setup` lets `up` start."""
-    try:
-        if not load_policies(configured_policies(project / ".env", project)).defaults.automatic_setup:
-            return []
-    except PolicyError:
-        return []
+    """List the services that use an external server, and so wait until the policy has `automatic_setup`."""
     names = ["postgresql-log", "heartbeat"]
     with contextlib.suppress(SettingsError):  # before the first `tiering up`, the embedded servers have no URLs
         if len(sources_of(load_settings(project / ".env"), StoreName.POSTGRESQL)) > 1:
             names.remove("postgresql-log")  # each server needs an archiver of its own
     return [name for name in names if BACKGROUND_SERVICES[name].intersection(given)]
+
+
+def _has_automatic_setup(project: Path) -> bool:
+    with contextlib.suppress(PolicyError):
+        return load_policies(configured_policies(project / ".env", project)).defaults.automatic_setup
+    return False
 
 
 def _service_has_work(unused: Collection[str], background_service: str) -> bool:
@@ -474,7 +476,7 @@ def list_manual_services(stack_dir: Path, project: Path) -> list[str]:
     """List the background services that are needed, but that `up` does not start because a server is external."""
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
-    standbys = _choose_standbys(project, given)
+    standbys = _choose_standbys(project, given) if _has_automatic_setup(project) else []
     names = [name for name in MANUAL_COMMANDS if BACKGROUND_SERVICES[name] & given and name not in standbys]
     return [name for name in names if _service_has_work(unused, name) and _policy_wants_service(project, name)]
 
@@ -482,22 +484,21 @@ def list_manual_services(stack_dir: Path, project: Path) -> list[str]:
 def _start_fork_server(
     stack: Stack, project: Path, services: Collection[str], standbys: Collection[str], report: Report
 ) -> None:
-    for name, command in MANUAL_COMMANDS.items():
-        if (
-            services
-            and name not in services
-            and _service_has_work(stack.unused, name)
-            and _policy_wants_service(project, name)
-        ):
-            report(name, f"not started, because it would use an external server: run `tiering {command}`")
+    manual = list_manual_services(stack.directory, project) if services else []
+    for name in manual:
+        report(name, f"not started, because it would use an external server: run `tiering {MANUAL_COMMANDS[name]}`")
+    automatic = [name for name in services if name not in manual]
+    logs = stack.directory / "logs"
     if is_running(stack.state.process(FORK_SERVER)):
         report(FORK_SERVER, "already up")
+        if running := read_statuses(logs):
+            for name in (name for name in automatic if name not in running):
+                report(name, "not started, because Tiering was already running: run `tiering down`, then `tiering up`")
         address = monitor_settings.read_address(stack.state)
         if read_setting(project, monitor_settings.LISTEN) not in ("", address):
             report(MONITOR, f"still on {address}: {monitor_settings.LISTEN} takes effect after `tiering down`")
         return
     prefect_home = stack.directory / "prefect"
-    logs = stack.directory / "logs"
     arguments = ["deployments.resident", *services, "--home", str(prefect_home), "--logs", str(logs)]
     environment = {
         **PRELOAD_VARIABLES,
@@ -513,7 +514,7 @@ def _start_fork_server(
     if engine.has_fork_server():  # a launcher that finds no socket repeats the imports
         progress = WaitProgress(partial(stack.state.pids, [FORK_SERVER]))
         progress.wait(lambda: socket_file.exists() or not is_running(stack.state.process(FORK_SERVER)))
-    report(FORK_SERVER, f"up, with {', '.join(services) or 'no services'}")
+    report(FORK_SERVER, f"up, with {', '.join(automatic) or 'no services'}")
 
 
 def _log_path(stack: Stack, name: str) -> Path:

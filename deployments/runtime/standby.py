@@ -1,6 +1,7 @@
 """Run the WAL archiver and the heartbeat on the user's own servers, if the policy needs them and nobody else does.
 
-An installation from before 0.9 has systemd units for both, and a user may have left them running in a terminal.
+An installation from before 0.9 has systemd units for both, and a user may have left them running in a terminal. The
+services wait until the policy has `automatic_setup`, so that switching it on needs no restart.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tiering.errors import LeaseHeld, PolicyError
 from tiering.model.backup import StoreName
 from tiering.policy.recovery import find_objectives
 from tiering.process.service import Reporter, Service
-from tiering.settings import Settings, load_settings
+from tiering.settings import Settings, configured_policies, load_settings
 
 EVERY_SECONDS = 15.0
 
@@ -54,7 +55,8 @@ class StandbyService(Service):
         while not stop.is_set():
             reason = "the policy file is invalid"
             with suppress(PolicyError):
-                reason = self._explain(load_settings())
+                is_allowed = load_policies(configured_policies()).defaults.automatic_setup
+                reason = self._explain(load_settings()) if is_allowed else "the policy has no `automatic_setup`"
             if not reason:
                 reason = self._run_service(stop)
             if reason and reason != self._reason:
