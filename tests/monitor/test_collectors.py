@@ -131,8 +131,13 @@ def test_a_plain_role_gets_all_connections_counted_and_a_hint_only_if_there_is_a
         cursor.execute("SHOW max_connections")
         assert sample.values[Series("connection_pool_utilization", "pg")] > 10 / int(cursor.fetchone()[0])
         assert not sample.missing_rights
-        replica = psycopg2.connect(stack.postgres.url("postgres"), connection_factory=PhysicalReplicationConnection)
-        until_end.enter_context(closing(replica))
+        receive = partial(
+            psycopg2.connect, stack.postgres.url("postgres"), connection_factory=PhysicalReplicationConnection
+        )
+        for name in ("tiering", "tiering watch"):  # the WAL archiver's connections
+            until_end.enter_context(closing(receive(application_name=name)))
+        assert not collect_postgres(database, "pg", ReplicaTracker("pg")).missing_rights
+        until_end.enter_context(closing(receive(application_name="tiering_replica")))
         [right] = collect_postgres(database, "pg", ReplicaTracker("pg")).missing_rights
         assert "pg_read_all_stats" in right.remedy, "the role that `doctor` asks for"
         cursor.execute(right.remedy.split("`")[1])

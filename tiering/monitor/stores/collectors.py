@@ -37,9 +37,11 @@ UNAUTHORIZED = 13
 """MongoDB's error code for a command that the user is not authorized to run."""
 
 # Without pg_read_all_stats, other roles' sessions have no type. `numbackends` is public, but also counts autovacuum.
+# Tiering's own WAL archiver is no replica, and other checks report its delay.
 _SERVER = """
-SELECT NOT may_read AND EXISTS (SELECT FROM pg_stat_replication WHERE state IS NULL), quote_ident(current_user),
-    to_regproc('aurora_replica_status') IS NOT NULL,
+SELECT NOT may_read
+       AND EXISTS (SELECT FROM pg_stat_replication WHERE state IS NULL AND application_name !~ '^tiering( |$)'),
+    quote_ident(current_user), to_regproc('aurora_replica_status') IS NOT NULL,
     CASE WHEN may_read THEN (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend')
          ELSE (SELECT sum(numbackends) FROM pg_stat_database) END::float8
     / (current_setting('max_connections')::integer - current_setting('superuser_reserved_connections')::integer

@@ -174,7 +174,9 @@ _ROLE = """
     UNION ALL SELECT 'other owner', quote_ident(current_user), c.relowner::regrole::text
               WHERE NOT %(is_installed)s AND NOT pg_has_role(c.relowner, 'USAGE')"""
 
-_LAG = "SELECT 'hidden lag', quote_ident(current_user), '' FROM pg_stat_replication WHERE state IS NULL"
+# Tiering's own WAL archiver is no replica.
+_LAG = """SELECT 'hidden lag', quote_ident(current_user), '' FROM pg_stat_replication
+          WHERE state IS NULL AND application_name !~ '^tiering( |$)'"""
 
 # pgoutput sends only what is published. Other plugins need no publication.
 _SLOTS = """SELECT 'logical slot', slot_name::text, plugin::text FROM pg_replication_slots
