@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from dotenv import set_key
+from pydantic import SecretStr
 
 from tests.recovery.sites import CLASSES, write_policy
 from tests.support.setups.archived import ARCHIVERS, archived
@@ -19,6 +20,7 @@ from tiering.backup.api import check_archives
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.postgres.backups import PostgresBackups
+from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.model.recovery import Incident, Pick, RecoveryPoint
 from tiering.recovery.api import build_drill_kit
 from tiering.recovery.drill import RecoveryDrill, run_stages
@@ -73,9 +75,16 @@ def recover_mongo(site, to):
 
 def lose_volume(site, store, server):
     """Replace a server by an empty one while its archiver runs. Return the archiver's error and the vault's files."""
-    stop = threading.Event()
+    stop, may_reconnect = threading.Event(), threading.Event()
+    may_reconnect.set()
+
+    def report(message):
+        # Until a new PostgreSQL has its database, another check refuses it, and the owner's check would go untested.
+        if "WAL streaming was interrupted" in message:
+            may_reconnect.wait()
+
     with site.entered():
-        service = ARCHIVERS[store](lambda _: None, full=False)
+        service = ARCHIVERS[store](report, full=False)
 
     def archive():
         while not stop.wait(0.1):
@@ -84,14 +93,17 @@ def lose_volume(site, store, server):
 
     with ThreadPoolExecutor(1) as pool, ExitStack() as until_end:
         until_end.callback(stop.set)
+        until_end.callback(may_reconnect.set)
         running = pool.submit(archive)
         site.ok("heartbeat", "--seconds", 1)
         wait_until(service.is_ready, "the archiver runs")
+        may_reconnect.clear()
         site.stack.kill(server)
         wait_until(lambda: not service.is_ready(), "the archiver has noticed")
         files = vault_files(site)
         shutil.rmtree(site.stack.directory / server)
         site.stack.restart(server)
+        may_reconnect.set()
         wait_until(lambda: running.done() or vault_files(site) - files, "the archiver has found the new server")
     return str(running.exception()), files
 
@@ -104,6 +116,8 @@ def test_an_empty_postgresql_at_the_owners_address_is_not_archived(is_installed)
         with site.streaming():
             site.ok("backup", "postgresql", "--no-prove")
             site.insert(1, 2)
+        # Otherwise the next archiver merges these objects in the background, perhaps after they have been listed.
+        ArchiveWatch(catalogue_of(site), SecretStr(site.setting("hot_pg_url")), "main", report=print).check()
 
         error, files = lose_volume(site, "postgresql", "postgres")
 
