@@ -89,13 +89,18 @@ def test_rows_expire_again_after_either_database_went_back_but_not_from_a_copy(s
         assert "copy" in world.staging.tiering("run", "expire", "--at", time_of(13)).err
         assert world.shared_contents() == contents
 
-        for day, store in ((13, HOT_PG), (23, WARM_PG)):
+        # The restore of the warm database brings back the rows that had expired from its tables, which is reported.
+        returned = {"orders/2024-01-02": 1, "items/2024-01-02": 2, "notes/2024-01-02": 1}
+        for day, store, differences in ((13, HOT_PG, {}), (23, WARM_PG, returned)):
             world.back_up(day, by_flow=False)
             assert site.run_expiry(day).code == 0
             world.restore(day, {store})
             assert "tiering reconcile" in site.run_expiry(day).err
-            site.ok("reconcile", "--at", time_of(day))
+            reconciled = site.tiering("reconcile", "--at", time_of(day), "--json")
+            assert {loss["unit"]: loss["row_count"] for loss in reconciled.json["losses"]} == differences
+            assert reconciled.code == (3 if differences else 0)
             assert site.expire(day)["rows"]
+        site.ok("reconcile", "--at", time_of(23))
 
 
 def test_a_repair_reaches_back_over_a_recovery_and_a_failover_without_the_expired_rows():
