@@ -21,9 +21,15 @@ jobs:
         with:
           fetch-depth: 0 # tests/suites/upgrade runs earlier releases from the history
           persist-credentials: false
+      - uses: actions/setup-python@v6 # for the earlier releases; the next step sets the default
+        with:
+          python-version: "3.13"
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - uses: actions/setup-node@v5 # for Azurite, mongosh and the WebAssembly build of TimescaleDB
+        with:
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v3 # for `make engines`
         with:
           init-shell: none

@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: sudo apt-get update && sudo apt-get install --yes slirp4netns
       - run: make .venv/.installed-tests
       - run: sudo env "PATH=$PATH" make compose PULL=1

@@ -23,8 +23,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
-      - run: make demo PYTHON=python3.12
+          python-version-file: .python-version
+      - run: make demo
       - run: make test
       - if: ${{ !cancelled() && runner.os == 'Linux' }}
         run: make arm64

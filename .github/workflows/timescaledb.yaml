@@ -27,10 +27,10 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - uses: actions/setup-node@v5 # for the WebAssembly build
         with:
-          node-version: "20"
+          node-version: "26"
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
         env:
           AGENT_TOOLSDIRECTORY: /opt/hostedtoolcache # the host's cached Python may need a newer glibc
       - run: make test-all T=timescale STRICT=timescale
