@@ -37,10 +37,11 @@ if [ ! -e minio ]; then
   ln -sf s3/bin/{garage,minio} .
 fi
 
-# Microsoft's emulator of Azure Blob Storage. Later versions need Node.js 22.
+# Microsoft's emulator of Azure Blob Storage.
 if [ ! -e azurite-blob ]; then
-  command -v npm >/dev/null || { echo "make: this needs Node.js 20 or later, with npm, for Azurite" >&2; exit 1; }
-  npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$PWD/azurite" azurite@3.35.0
+  command -v npm >/dev/null && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' ||
+    { echo "make: this needs Node.js 26 or later, with npm, for Azurite" >&2; exit 1; }
+  npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$PWD/azurite" azurite@3.38.0
   ln -sf azurite/node_modules/.bin/azurite-blob .
 fi
 

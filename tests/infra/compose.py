@@ -47,7 +47,7 @@ IMAGES = Path(__file__).with_name("images")
 TOOLS = ROOT / "build" / "compose"
 INSTALLERS = {
     "bin/docker-compose": "micromamba create --quiet --yes --channel conda-forge docker-compose=5 --prefix",
-    "node_modules/.bin/mongosh": "npm install --silent --ignore-scripts --omit=optional mongosh@2.12.0 --prefix",
+    "node_modules/.bin/mongosh": "npm install --silent --ignore-scripts --omit=optional mongosh@2.14.4 --prefix",
 }
 HOST_PORTS = (*range(7001, 7007), 9464)
 """Those of services on the host's network, which a file does not list."""

@@ -115,4 +115,4 @@ class Timescale:
             wait_ready("timescale", process, self._log, lambda: READY in read_log_tail(self._log))
         except StackError as exc:
             stop_process(process, signal.SIGKILL, 5.0)
-            raise StackError("start", "timescale", read_log_tail(self._log), "Is node 20 or newer?") from exc
+            raise StackError("start", "timescale", read_log_tail(self._log), "Is node 26 or newer?") from exc
