@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# For `make arm64` on another CPU: creates DIRECTORY/bin/python, which runs Debian's arm64 Python under qemu-user.
+# For `make arm64` on another CPU: creates DIRECTORY/bin/python, which runs an arm64 Python under qemu-user.
+# Python comes from conda-forge, because Debian 12 and 13 have older ones. qemu and the C library come from Debian.
 # The packages are only extracted, so the machine needs neither root nor binfmt_misc. What is already there is kept.
 # Usage: fetch_arm64.sh DIRECTORY PYTHON   (PYTHON is a native one that has uv)
 set -euo pipefail
@@ -10,6 +11,8 @@ directory=$(cd "$1" && pwd)
 native_python=${2:?$usage}
 root=$directory/root
 python=$directory/bin/python
+version=$(cat .python-version)
+prefix=$directory/python-$version
 
 # Usage: extract ARCHITECTURE FOLDER PACKAGE...
 # With an empty status file, apt also downloads every dependency.
@@ -25,22 +28,26 @@ extract() {
   rm -rf "$state"
 }
 
-if [ ! -e "$python" ]; then
+if [ ! -e "$python" ] || [ ! -d "$prefix" ]; then
   grep -qsx ID=debian /etc/os-release || { echo "make: emulating arm64 needs Debian, for its packages" >&2; exit 1; }
+  command -v micromamba >/dev/null || { echo "make: emulating arm64 needs micromamba, for its Python" >&2; exit 1; }
+  rm -f "$python" # it is written last, so an interrupted run is repeated
   extract "$(dpkg --print-architecture)" "$directory/qemu" qemu-user-static
-  extract arm64 "$root" python3 libstdc++6 tzdata
+  extract arm64 "$root" libstdc++6
+  # Compiling bytecode would start the arm64 Python without the emulator.
+  micromamba create --quiet --yes --no-pyc --platform linux-aarch64 --prefix "$prefix" --channel conda-forge \
+    "python=$version" "python_abi=*=*_cp${version/./}" # not the free-threaded build
   [ -e "$root/lib" ] || ln -s usr/lib "$root/lib"
   mkdir -p "$directory/bin"
   # Python finds its environment from the name that `-0` gives it, and starts its subprocesses by that name.
-  printf 'home = %s\ninclude-system-site-packages = false\n' "$root/usr/bin" >"$directory/pyvenv.cfg"
+  printf 'home = %s\ninclude-system-site-packages = false\n' "$prefix/bin" >"$directory/pyvenv.cfg"
   printf '#!/bin/sh\nNUMBA_CACHE_DIR="%s" exec "%s" -cpu neoverse-n1 -L "%s" -0 "%s" "%s" "$@"\n' "$directory/numba" \
-    "$directory/qemu/usr/bin/qemu-aarch64-static" "$root" "$python" "$root/usr/bin/python3" >"$python"
+    "$directory/qemu/usr/bin/qemu-aarch64-static" "$root" "$python" "$prefix/bin/python3" >"$python"
   chmod +x "$python"
 fi
 
-version=$(basename "$(readlink "$root/usr/bin/python3")")
-site=$directory/lib/$version/site-packages
-"$native_python" -m uv pip install --quiet --target "$site" --only-binary :all: --python-version "${version#python}" \
+site=$directory/lib/python$version/site-packages
+"$native_python" -m uv pip install --quiet --target "$site" --only-binary :all: --python-version "$version" \
   --python-platform aarch64-manylinux_2_34 -c constraints.txt -r <("$native_python" infra/requirements.py embedded) \
   pytest pytest-xdist hypothesis
 pwd -P >"$site/tiering.pth"
