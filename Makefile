@@ -1,4 +1,4 @@
-# Every target creates the virtual environment if needed, which requires only Python 3.11 to 3.14. See `make help`.
+# Every target creates the virtual environment if needed, which requires only Python 3.14. See `make help`.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -13,7 +13,7 @@ TEST_EXTRAS := $(EXTRAS),azure,test,bench
 TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
 PYTHON ?=
-PYTHONS := python3.11 python3.12 python3.13 python3.14 python3 $(wildcard /usr/local/bin/python3.1[1234] $(HOME)/.pyenv/versions/3.1[1234].*/bin/python3)
+PYTHONS := python3.14 python3 $(wildcard /usr/local/bin/python3.14 $(HOME)/.local/bin/python3.14 $(HOME)/.pyenv/versions/3.14.*/bin/python3)
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_INPUT := 1
 export NO_MKDOCS_2_WARNING := 1
@@ -87,8 +87,10 @@ $(STAMP): pyproject.toml $(wildcard constraints.txt)
 	@bash infra/install.sh $(VENV) $(EXTRAS) $(or $(PYTHON),$(PYTHONS))
 	@pwd -P > $@
 
+# TPC-H's generator has no wheel for DuckDB 2, so it gets a folder with its own DuckDB.
 $(TEST_STAMP): $(STAMP)
 	@bash infra/install.sh $(VENV) $(TEST_EXTRAS)
+	@[ -d .venv/tpch ] || $(PY) -m pip install --quiet --no-deps --target .venv/tpch duckdb==1.5.5 duckdb-extension-tpch==1.5.5
 	@touch $@
 
 moved:
@@ -129,7 +131,7 @@ format: $(TEST_STAMP) ## format the code and apply automatic lint fixes
 	$(PY) -m ruff format --quiet .
 
 lock: $(STAMP) ## regenerate constraints.txt from pyproject.toml; UPGRADE=1 also takes newer versions
-	@echo uv | $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate \
+	@echo uv | $(PY) -m uv pip compile --quiet --universal --python-version 3.14 --all-extras --no-annotate \
 	  --custom-compile-command 'make lock' $(if $(UPGRADE),--upgrade) --output-file constraints.txt pyproject.toml -
 
 # The tests download nothing: the servers are installed first.
@@ -194,22 +196,22 @@ matrix: $(TEST_STAMP) ## test against every server version installed here; write
 	$(PY) -m tests.suites.matrix
 
 # Installs the project into build/TARGET with these arguments of `uv pip install`, and runs the tests and the demo there.
+# The wheels of DuckDB's extensions are left out, because each of them requires one version of DuckDB.
 define TEST_VERSIONS
 export NUMBA_CACHE_DIR="$$PWD/build/$@/numba"
 $(PY) -m uv venv --quiet --clear --python $(PY) build/$@
-$(PY) -m uv pip install --quiet --python build/$@ -e '.[embedded,demo,test]' $(1)
+$(PY) -m uv pip install --quiet --python build/$@ -e '.[embedded,demo,test]' --excludes <(grep -oE '^duckdb-extension-[a-z-]+' constraints.txt) $(1)
 $(PY) -m uv pip freeze --quiet --python build/$@ | grep -E '^(prefect|duckdb|duckdb-extension-httpfs)=='
 build/$@/bin/python -m tiering.kernels
 pwd -P > build/$@/.installed && touch build/$@/.installed-tests
 $(MAKE) --no-print-directory VENV=build/$@ test $(if $(T),,demo)
 endef
 
-oldest: $(STAMP) ## run `make test` and the demo with the oldest allowed Prefect and DuckDB (T=path: only those tests)
+oldest: $(TEST_STAMP) ## run `make test` and the demo with the oldest allowed Prefect and DuckDB (T=path: only those tests)
 	@$(call TEST_VERSIONS,-c <(grep -vE '^(prefect|duckdb)==' constraints.txt) $$(sed -nE 's/^ +"(prefect|duckdb)>=([0-9.]+).*/\1==\2/p' pyproject.toml))
 
-# The wheels of DuckDB's extensions are left out, because each of them requires an older DuckDB.
-newest: $(STAMP) ## run `make test` and the demo with the newest allowed version of every dependency (T=path)
-	@$(call TEST_VERSIONS,--upgrade --excludes <(grep -oE '^duckdb-extension-[a-z-]+' constraints.txt))
+newest: $(TEST_STAMP) ## run `make test` and the demo with the newest allowed version of every dependency (T=path)
+	@$(call TEST_VERSIONS,--upgrade)
 
 lowest: oldest newest $(TEST_STAMP) ## run `make oldest` and `make newest`; then test moves, backups, the client and the CLI with every dependency at its oldest
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" NUMBA_CACHE_DIR="$$PWD/build/lowest/numba"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from psycopg2 import sql
@@ -29,8 +29,6 @@ from tiering.policy.spans import unit_bounds
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import identifier
-
-Size = TypeVar("Size")
 
 BIG = "bench_big"
 """The database with all the bench's rows in one warm unit."""
@@ -63,7 +61,7 @@ class BenchmarkContext:
     say: Callable[[str], None]
     _warm: dict[str, str] = field(default_factory=dict)
 
-    def size(self, small: Size, full: Size) -> Size:
+    def size[Size](self, small: Size, full: Size) -> Size:
         """Choose by the size of this run."""
         return full if self.is_full else small
 

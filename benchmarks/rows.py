@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from statistics import median
-from typing import TypeVar
 
 from benchmarks.ground import BenchmarkContext
 
-Result = TypeVar("Result")
 WITH_MONGO = ("postgres", "s3", "mongo")
 
 AIMS = frozenset(
@@ -107,7 +105,7 @@ def rounded(number: float | None) -> float | None:
     return None if number is None else float(f"{number:.4g}")
 
 
-def alternate(
+def alternate[Result](
     ours: Callable[[], Result], peer: Callable[[], Result], repeats: int, *, warm_up: bool = True
 ) -> list[tuple[Result, Result]]:
     """Run ours, peer, ours, peer … in the same minutes, so that a neighbour on the machine disturbs both alike."""

@@ -147,8 +147,7 @@ def open_readers(site: ReportingInstallation, scale: float) -> Iterator[dict[str
         closing(psycopg2.connect(site.setting("hot_pg_url"), dbname=site.twin_database)) as twin,
         duckdb.connect(config={**OFFLINE_CONFIG, "threads": THREADS}) as plain,
     ):
-        with open_tpch() as source:
-            source.execute(f"CALL dbgen(sf = {scale})")
+        with open_tpch(scale) as source:
             for (table,) in source.execute("SHOW TABLES").fetchall():
                 file = str(site.directory / f"{table}.parquet")
                 source.table(table).write_parquet(file, compression="zstd")

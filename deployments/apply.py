@@ -147,7 +147,8 @@ def deploy_with_prefect(plan: DeployPlan) -> None:
     server = plan.found.server
     entries = []
     for name, definition in plan.entries.items():
-        entry = definition | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
+        merged = plan.merged[name]
+        entry: dict[str, Any] = definition | {"parameters": merged.parameters, "schedules": merged.schedules}
         if deployment := plan.our_deployments.get(name):
             send_changes(server, [ServerChange("deployment", name, CHANGED, "", plan.schedule_updates(name))])
             slugs = plan.our_schedules(name)

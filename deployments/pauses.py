@@ -183,7 +183,7 @@ def _read_record(vault: Vault, name: str) -> SavedPauses | None:
     """Read a record; None if it is damaged, or its key has been retired."""
     try:
         document = json.loads(vault.read(name))
-    except (errors.KeyMissing, errors.CorruptCopy):
+    except errors.KeyMissing, errors.CorruptCopy:
         return None
     return SavedPauses(frozenset(document["paused"]), frozenset(document["awaited"]))
 

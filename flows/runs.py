@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from prefect import Flow, runtime
 from prefect.exceptions import FailedRun
@@ -26,10 +26,6 @@ from tasks.parameters import TieringFlow
 from tiering.model.results import FlowResult
 from tiering.model.text import abbreviate, one_line
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Result = TypeVar("Result", bound=FlowResult)
-
 SUBJECTS = ("data_class", "dataset", "store", "market")
 """The parameters that say what a run works on."""
 PROBLEMS_MAX = 5
@@ -38,7 +34,7 @@ OUTCOME_CHARACTERS_MAX = 80
 _CLAUSE_END = re.compile(r"; |\. |\n")
 
 
-def flow(**options: Any) -> Callable[[Callable[P, T]], Flow[P, T]]:
+def flow[**P, T](**options: Any) -> Callable[[Callable[P, T]], Flow[P, T]]:
     """Prefect's `@flow`, for a flow whose runs inherit empty parameters from their deployment."""
     return lambda function: TieringFlow(function, **options)
 
@@ -88,7 +84,7 @@ def add_outcome_to_name(message: str) -> None:
         rename_run(runtime.flow_run.id, f"{runtime.flow_run.name}: {clause}")
 
 
-def completed(result: T, message: str, name: str = "Completed", *, outcome: str = "") -> T:
+def completed[T](result: T, message: str, name: str = "Completed", *, outcome: str = "") -> T:
     """Return a flow's result, and end its run in a completed state with this message and name.
 
     The run's own name gets `outcome`, by default the message's first clause.
@@ -97,7 +93,7 @@ def completed(result: T, message: str, name: str = "Completed", *, outcome: str 
     return cast(T, Completed(name=name, message=message, data=result))
 
 
-def failed(result: T, message: str, *, outcome: str = "") -> T:
+def failed[T](result: T, message: str, *, outcome: str = "") -> T:
     """End a flow's run as Failed. Its caller gets Prefect's `FailedRun`; `tasks.public.flow_result` reads the result.
 
     The result cannot be the state's data: Prefect raises a failed run's data, and a TypeError if that is no exception.
@@ -108,13 +104,13 @@ def failed(result: T, message: str, *, outcome: str = "") -> T:
     return cast(T, Failed(message=message, data=error))
 
 
-def cancel_unapproved() -> T | None:
+def cancel_unapproved[T]() -> T | None:
     """End a flow's run as Cancelled, because its plan was not approved."""
     add_outcome_to_name("not approved")
     return cast(None, Cancelled(message="not approved: nothing was changed"))
 
 
-def conclude_run(result: Result, name: str = "Completed", *, outcome: str = "") -> Result:
+def conclude_run[Result: FlowResult](result: Result, name: str = "Completed", *, outcome: str = "") -> Result:
     """End a flow's run with the result's summary, or as Failed with its first problems. The artifacts list all."""
     if not result.problems:
         return completed(result, result.summary, name, outcome=outcome)

@@ -8,7 +8,7 @@ venv=$1
 extras=$2
 shift 2
 space_mb=2500
-is_supported='import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
+is_supported='import sys, venv, ensurepip; sys.exit(sys.version_info[:2] != (3, 14))'
 
 fail() {
   echo "make: $*" >&2
@@ -22,18 +22,19 @@ quietly() {
 
 create_environment() {
   for candidate in "$@" none; do "$candidate" -c "$is_supported" 2>/dev/null && break; done
-  [ "$candidate" != none ] || fail "found no Python 3.11 to 3.14 with its venv module; install one" \
-    "(Debian, Ubuntu: python3-venv), or specify one: make PYTHON=/path/to/python3.13"
+  [ "$candidate" != none ] || fail "found no Python 3.14 with its venv module; install it, for example with" \
+    "'uv python install 3.14', or specify it: make PYTHON=/path/to/python3.14"
   free_mb=$(df -Pk . | awk 'NR == 2 {print int($4 / 1024)}')
   [ "$free_mb" -ge $space_mb ] || fail "not enough disk space in $PWD: $free_mb MB is free, and the installation" \
     "needs $space_mb MB; free some space, or clone the project to another disk"
-  quietly "$candidate" -m venv "$venv"
+  quietly "$candidate" -m venv --clear "$venv"
 }
 
 # A virtual environment contains its own path, so it is created again if the project has moved.
 [ "$(cat "$venv/.installed" 2>/dev/null)" = "$(pwd -P)" ] || grep -qsF "$(pwd -P)/" "$venv/bin/activate" || rm -rf "$venv"
 python=$venv/bin/python
-[ -x "$python" ] || create_environment "$@"
+# An earlier release may have made the environment with an older Python.
+"$python" -c "$is_supported" 2>/dev/null || create_environment "$@"
 
 echo "== installing .[$extras] into $venv with $("$python" -V) (a minute or less, once)"
 [ -w "${HOME:-/}" ] || export UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1

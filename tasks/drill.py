@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from datetime import datetime
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from prefect import task
 from prefect.states import Completed
@@ -25,8 +25,6 @@ from tiering.recovery import plan as recovery_plan
 
 if TYPE_CHECKING:
     from tiering.recovery import RecoveryDrill as RecoveryDrill
-
-T = TypeVar("T")
 
 
 def why_outdated(tier: int) -> str | None:
@@ -114,7 +112,7 @@ def stage_result(outcome: StageOutcome) -> StageOutcome:
     return stage_state(outcome, outcome)
 
 
-def stage_state(outcome: StageOutcome, result: T) -> T:
+def stage_state[T](outcome: StageOutcome, result: T) -> T:
     """Wrap `result` in the Prefect state that matches a drill stage's outcome: Failed, Skipped or Completed."""
     if outcome.defects:
         return failed_if("; ".join(f"{defect.code}: {defect.text}" for defect in outcome.defects), result)

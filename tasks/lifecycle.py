@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from prefect import State, get_run_logger, runtime, task
 from prefect.states import Completed, Failed
@@ -32,7 +32,7 @@ from .stores import open_task_stores
 if TYPE_CHECKING:
     from tiering.lifecycle import GroupOutcome
 
-Upstream: TypeAlias = Any
+type Upstream = Any
 """The input of a move step: either the group of moves itself, or the previous task wrapped in `allow_failure`.
 
 Prefect resolves the latter to that task's result or error.

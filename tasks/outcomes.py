@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import TypeVar, cast
+from typing import cast
 from uuid import UUID
 
 import httpx
@@ -12,10 +12,8 @@ from prefect.states import Completed, Failed
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
-
-def failed_if(problem: str | None, result: T) -> T:
+def failed_if[T](problem: str | None, result: T) -> T:
     """Return `result` from a Prefect task, and make the task end as Failed if `problem` is set.
 
     Even if the task fails, the flow can still read the result through `Stage.result`.
@@ -23,7 +21,7 @@ def failed_if(problem: str | None, result: T) -> T:
     return cast(T, Failed(message=problem, data=result)) if problem else result
 
 
-def mark_skipped(reason: str, result: T) -> T:
+def mark_skipped[T](reason: str, result: T) -> T:
     """Return a task's result, and end the task as Skipped, a completed state."""
     return cast(T, Completed(name="Skipped", message=reason, data=result))
 

@@ -8,7 +8,7 @@ the deployment `expire/news-data` would delete the expired data of every class i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from prefect import Flow, get_client, runtime
 from prefect.context import FlowRunContext
@@ -20,11 +20,8 @@ from tiering.policy.classes import ALL, deployment_name
 from tiering.policy.parameters import complete_parameters
 from tiering.settings import configured_policies
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class TieringFlow(Flow[P, R]):
+class TieringFlow[**P, R](Flow[P, R]):
     """A Prefect flow that fills in empty parameters from its deployment, except in direct calls and subflows."""
 
     def validate_parameters(self, parameters: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 
@@ -47,10 +47,8 @@ PAUSE_SECONDS_MAX = 30
 WAIT_SECONDS_MAX = 6 * 3600
 """How long a task waits, in seconds, for time ranges that another run is moving."""
 
-T = TypeVar("T")
 
-
-def flow_result(state: State[T]) -> T:
+def flow_result[T](state: State[T]) -> T:
     """Return the result of a Tiering flow that was called with `return_state=True`, also if its run has failed.
 
     Raises:

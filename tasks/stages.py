@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from prefect import State, Task, allow_failure
 from prefect.futures import PrefectFuture
@@ -25,12 +25,9 @@ from prefect.utilities.annotations import quote
 
 from tiering.errors import TieringError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class Stage(Generic[T]):
+class Stage[T]:
     """A handle on one Prefect task run. Reading any property waits until the task has ended."""
 
     task_run: State[T] | PrefectFuture[T]
@@ -78,17 +75,17 @@ class NextStage:
 
     upstream: tuple[Stage[Any], ...]
 
-    def run(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+    def run[**P, T](self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
         """Run a task in the flow's thread. If the task raises an exception, raise it in the flow."""
         stage = self.attempt(task, *args, **kwargs)
         join_stages(stage)
         return stage
 
-    def attempt(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+    def attempt[**P, T](self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
         """Run a task in the flow's thread. An exception is not raised, but is available as `Stage.problem`."""
         return self._start(partial(task, return_state=True), args, kwargs)
 
-    def submit(self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+    def submit[**P, T](self, task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
         """Start a task in the background, in the flow's task runner. Call `join_stages` to wait for it."""
         return self._start(task.submit, args, kwargs)
 
@@ -100,7 +97,7 @@ class NextStage:
         return Stage(start(*map(quote, args), **quoted_kwargs, wait_for=wait_for), self.upstream)
 
 
-def _without_result(task_run: State[T] | PrefectFuture[T]) -> object:
+def _without_result[T](task_run: State[T] | PrefectFuture[T]) -> object:
     return task_run.model_copy(update={"data": True}) if isinstance(task_run, State) else task_run
 
 
@@ -109,12 +106,12 @@ def after(*upstream: Stage[Any]) -> NextStage:
     return NextStage(upstream)
 
 
-def run_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+def run_stage[**P, T](task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
     """Run a task that has no upstream tasks. If the task raises an exception, raise it in the flow."""
     return after().run(task, *args, **kwargs)
 
 
-def attempt_stage(task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
+def attempt_stage[**P, T](task: Task[P, T], *args: P.args, **kwargs: P.kwargs) -> Stage[T]:
     """Run a task that has no upstream tasks. An exception is not raised, but is available as `Stage.problem`."""
     return after().attempt(task, *args, **kwargs)
 
@@ -129,12 +126,12 @@ def join_stages(*stages: Stage[Any]) -> None:
             raise outcome
 
 
-def stages_of(task_runs: Iterable[State[T] | PrefectFuture[T]]) -> list[Stage[T]]:
+def stages_of[T](task_runs: Iterable[State[T] | PrefectFuture[T]]) -> list[Stage[T]]:
     """Wrap task runs as stages, for tasks that were started directly through Prefect, as with `map`."""
     return [Stage(task_run) for task_run in task_runs]
 
 
-def results_of(stages: Iterable[Stage[T]]) -> list[T]:
+def results_of[T](stages: Iterable[Stage[T]]) -> list[T]:
     """Wait for the given task runs, and return the results of those that completed."""
     return [stage.result for stage in stages if stage.problem is None]
 

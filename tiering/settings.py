@@ -15,7 +15,7 @@ from collections.abc import Collection
 from contextlib import closing
 from functools import lru_cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from pydantic import (
     AfterValidator,
@@ -746,9 +746,6 @@ class ServerSettings(BaseSettings):
         return url
 
 
-AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings, ServerSettings, WatchdogSettings)
-
-
 def load_server_settings() -> ServerSettings:
     """Read the settings for installing the local database servers from the environment and `.env`.
 
@@ -936,7 +933,7 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save the file as UTF-8, and try again.") from exc
 
 
-def _load_model(
+def _load_model[AnySettings: (Settings, RecoverySettings, RegionSettings, ServerSettings, WatchdogSettings)](
     kind: type[AnySettings],
     env_file: Path | None,
     hint: str,

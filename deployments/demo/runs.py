@@ -107,7 +107,9 @@ def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
     file = place / "deployments" / "policies.yaml"
     settings = stack.settings().model_copy(update={"policies": file, "journal_dir": place / "journal"})
     environment = bringup.client_environment(stack)
-    login = {setting: environment[setting.name] for setting in (PREFECT_API_URL, PREFECT_API_AUTH_STRING)}
+    login: dict[Any, str] = {
+        setting: environment[setting.name] for setting in (PREFECT_API_URL, PREFECT_API_AUTH_STRING)
+    }
     with (
         temporary_settings(login),
         get_client(sync_client=True) as client,

@@ -191,7 +191,7 @@ def _shut_down_demo(demo_dir: Path, *, keep_data: bool) -> None:
         return
     try:
         out.print("\nStopping all servers (--keep leaves them running, with the Prefect UI)", style="bold")
-    except (OSError, SystemExit):  # the terminal or the pipe is closed
+    except OSError, SystemExit:  # the terminal or the pipe is closed
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the end of the process
     try:
         _stop_servers(demo_dir)

@@ -37,7 +37,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     cells = [list(head), *(list(map(str, row)) for row in rows)]
     first_width, *other_widths = (max(map(len, column)) for column in zip(*cells, strict=True))
     for row in cells:
-        line = "  ".join([row[0].ljust(first_width), *map(str.rjust, row[1:], other_widths)])
+        line = "  ".join([row[0].ljust(first_width), *map(str.rjust, row[1:], other_widths, strict=False)])
         out.print(f"{INDENT}  {line}", style="underline" if row is cells[0] else "", soft_wrap=True)
 
 

@@ -83,7 +83,7 @@ def has_fork_server() -> bool:
         raise SystemExit(f"TIERING_FORK_SERVER={setting!r} is not a boolean. Set it to true or false.")
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
+    except AttributeError, OSError:  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
         return False
     return hasattr(signal, "pidfd_send_signal")
 

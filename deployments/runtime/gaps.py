@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import threading
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 from deployments.runs import start_run
 from deployments.runtime.first_backups import FirstBackups

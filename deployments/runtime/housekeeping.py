@@ -11,8 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from deployments.pauses import PauseKeeper
 from deployments.runs import current_server

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import threading
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from deployments.drift import list_differences
 from deployments.runtime.bringup import redeploy

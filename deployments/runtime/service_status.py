@@ -39,7 +39,7 @@ def read_statuses(logs: Path) -> dict[str, ServiceStatus]:
     """
     try:
         document = json.loads((logs / FILE).read_text(encoding="utf-8"))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
     if not is_running(ProcessIdentity(*document["process"])):
         return {}

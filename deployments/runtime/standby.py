@@ -9,8 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup import SLOT, WalServer, api
 from tiering.context import load_policies

@@ -27,7 +27,7 @@ class WorkerRecord:
         """Return the record, or None if the worker has not started yet."""
         try:
             return WorkerRecord(**json.loads((prefect_home / FILE).read_bytes()))
-        except (FileNotFoundError, ValueError):  # the latter while it is being written
+        except FileNotFoundError, ValueError:  # the latter while it is being written
             return None
 
     @staticmethod

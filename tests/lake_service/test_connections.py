@@ -140,7 +140,7 @@ def test_readers_sessions_cursors_and_messages_are_limited(table):
 def test_damaged_messages_leave_it_serving(table):
     messages = {b"P": wire.strings("", DECLARE), b"B": bind(""), b"D": b"P\0", b"E": bytes(5), b"S": b""}
     messages[b"Q"] = wire.strings("FETCH 5 FROM c1")
-    request = b"".join(map(wire.message, messages, messages.values()))
+    request = b"".join(map(wire.message, messages, messages.values(), strict=False))
     chance = random.Random(choose_seed())
     login = wire.message(b"", STARTUP) + wire.message(b"p", b"SCRAM-SHA-256\0\0\0\0\x09n,,n=,r=a")
     with table.served(readers=1) as service:

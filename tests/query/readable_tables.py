@@ -85,7 +85,7 @@ class ReadableSite(Installation):
     def accepts(self, statement):
         try:
             self.plain.execute(statement)
-        except (psycopg2.errors.UndefinedFunction, psycopg2.errors.AmbiguousFunction):
+        except psycopg2.errors.UndefinedFunction, psycopg2.errors.AmbiguousFunction:
             return False
         return True
 

@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from tests.support.iceberg_reader import has_extension_wheels
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation, is_same_value
 from tiering.context import load_policies
 from tiering.model.defaults import QueryEngine
@@ -20,8 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def site(module_settings, tmp_path_factory):
-    workloads = (DASHBOARD, TPCH) if has_extension_wheels() else (DASHBOARD,)
-    with ReportingInstallation.open(module_settings, tmp_path_factory.mktemp("site"), *workloads) as opened:
+    with ReportingInstallation.open(module_settings, tmp_path_factory.mktemp("site"), DASHBOARD, TPCH) as opened:
         policies = load_policies(opened.directory / "deployments" / "policies.yaml")
         with open_stores(module_settings, policies) as opened.stores:
             yield opened

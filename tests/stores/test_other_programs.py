@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from importlib.metadata import metadata
 from pathlib import Path
 
 import pytest
@@ -44,8 +45,10 @@ def test_unsupported_dependency_versions_are_excluded(name, version):
     assert version not in required.specifier
 
 
-def test_applications_on_a_newer_python_can_install_the_library():
-    assert list(SpecifierSet(PROJECT["requires-python"]).filter(["3.13", "3.14"])) == ["3.13", "3.14"]
+def test_every_newer_python_that_great_expectations_supports_is_allowed():
+    newer = [f"3.{minor}" for minor in range(14, 30)]
+    supported = SpecifierSet(metadata("great-expectations")["Requires-Python"]).filter(newer)
+    assert list(SpecifierSet(PROJECT["requires-python"]).filter(newer)) == list(supported)
 
 
 def test_driver_supports_the_mongodb_of_the_platform():

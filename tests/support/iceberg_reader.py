@@ -8,7 +8,7 @@ from tiering.stores.ports import Bucket
 
 def has_extension_wheels() -> bool:
     """Return whether the tests' extensions are installed for this DuckDB. `make newest` has none of them."""
-    return all(map(_extension_path, ("httpfs", "avro", "iceberg", "tpch")))
+    return all(map(_extension_path, ("httpfs", "avro", "iceberg")))
 
 
 def require_extension_wheels() -> None:

@@ -11,11 +11,10 @@ import os
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tiering.embedded.progress import POLL_SECONDS, WORK_SECONDS_MAX, WaitProgress
 
-T = TypeVar("T")
 LOOP_SECONDS = 0.01
 IDLE_SECONDS_MAX = 120.0
 """Longer than a minute, the longest interval of any timer that a test may wait for."""
@@ -25,7 +24,7 @@ def _progress(work_seconds_max: float = WORK_SECONDS_MAX) -> WaitProgress:
     return WaitProgress(lambda: [os.getpid()], idle_seconds_max=IDLE_SECONDS_MAX, work_seconds_max=work_seconds_max)
 
 
-def wait_until(test: Callable[[], T], what: str = "", work_seconds_max: float = WORK_SECONDS_MAX) -> T:
+def wait_until[T](test: Callable[[], T], what: str = "", work_seconds_max: float = WORK_SECONDS_MAX) -> T:
     """Poll until `test()` is true and return its value; fail on a stall or after `work_seconds_max` CPU seconds."""
     progress = _progress(work_seconds_max)
     while not (found := test()):
@@ -44,7 +43,7 @@ async def eventually(test: Callable[[], object]) -> None:
         await asyncio.sleep(LOOP_SECONDS)
 
 
-async def finish(work: Awaitable[T]) -> T:
+async def finish[T](work: Awaitable[T]) -> T:
     """Await something, and fail with a message if it hangs."""
     task = asyncio.ensure_future(work)
     progress = _progress()

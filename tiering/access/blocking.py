@@ -11,7 +11,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
 from tiering.access import extras
@@ -37,7 +37,6 @@ Each thread can use a core and 0.5 GB. The pools are separate so that reads neve
 TRANSFERS = 4
 """The number of threads for file uploads and downloads, so that a long download delays no read from S3."""
 
-Result = TypeVar("Result")
 Wait = Callable[[Coroutine[Any, Any, Any]], Any]
 """A function that runs a coroutine in the client's event loop and returns its result.
 
@@ -86,7 +85,7 @@ class StoreThreads:
                 hint,
             )
 
-    async def read(self, action: Callable[[Stores, Wait], Result]) -> Result:
+    async def read[Result](self, action: Callable[[Stores, Wait], Result]) -> Result:
         """Run `action` in a thread. It keeps running if the caller is cancelled."""
 
         def run(wait: Wait) -> Result:
@@ -98,7 +97,9 @@ class StoreThreads:
 
         return await self.convert(run, self._reads)
 
-    async def convert(self, action: Callable[[Wait], Result], threads: ThreadPoolExecutor | None = None) -> Result:
+    async def convert[Result](
+        self, action: Callable[[Wait], Result], threads: ThreadPoolExecutor | None = None
+    ) -> Result:
         """Run `action` in a thread, without opening the synchronous connections to the databases and S3.
 
         By default this uses the event loop's own thread pool, so `action` does not queue behind reads from the cold
@@ -120,11 +121,11 @@ class StoreThreads:
 
         return await loop.run_in_executor(threads, action, wait)
 
-    async def write(self, action: Callable[[Stores], Result]) -> Result:
+    async def write[Result](self, action: Callable[[Stores], Result]) -> Result:
         """Run `action` in a thread, after earlier writes. It keeps running if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._ensure_stores()))
 
-    async def transfer(self, action: Callable[[Stores], Result]) -> Result:
+    async def transfer[Result](self, action: Callable[[Stores], Result]) -> Result:
         """Run an operation on files in a thread. It keeps running if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._transfers, lambda: action(self._ensure_stores()))
 

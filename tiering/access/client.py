@@ -17,9 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, Literal, override
 
 from tiering import errors
 from tiering.access import extras

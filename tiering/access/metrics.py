@@ -8,12 +8,12 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from functools import partial
 from itertools import accumulate
+from typing import override
 
 from prometheus_client import CollectorRegistry, Gauge, Histogram
 from prometheus_client import Counter as PrometheusCounter
 from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.registry import Collector
-from typing_extensions import override
 
 from tiering import errors
 from tiering.access.plan.bypass import (

@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 from prometheus_client import CollectorRegistry
 
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
     from tiering.access import tracing
 else:
     tracing = extras.TRACES.module("tiering.access.tracing")
-
-
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 
 
 @asynccontextmanager
@@ -94,7 +90,7 @@ async def _preload_extras(settings: Settings) -> None:
         await asyncio.to_thread(extras.preload, usable)
 
 
-def _make_blocking(
+def _make_blocking[**Params, Result](
     method: Callable[Concatenate[Access, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncAccess, Params], Result]:
     """Wrap a coroutine method of `Access` as a blocking method."""

@@ -6,8 +6,7 @@ import asyncio
 import time
 from datetime import UTC, datetime
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from tiering import errors
 from tiering.access.binding import LoopBound

@@ -8,9 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from typing import Any, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering import errors
 from tiering.access.forks import never_finalize
@@ -18,14 +16,12 @@ from tiering.access.forks import never_finalize
 PAUSE_SECONDS = 5.0
 STOP_SECONDS = 5.0
 
-Result = TypeVar("Result")
-
 
 class ExitSafeExecutor(ThreadPoolExecutor):
     """A thread pool that still accepts work in `atexit` handlers, before which Python shuts every pool down."""
 
     @override
-    def submit(self, action: Callable[..., Result], /, *arguments: Any, **options: Any) -> Future[Result]:
+    def submit[Result](self, action: Callable[..., Result], /, *arguments: Any, **options: Any) -> Future[Result]:
         try:
             return super().submit(action, *arguments, **options)
         except RuntimeError as exc:
@@ -42,7 +38,7 @@ class ExitSafeExecutor(ThreadPoolExecutor):
 
         try:
             threading.Thread(target=run, daemon=True).start()
-        except RuntimeError:  # early releases of Python 3.12 start no thread at exit
+        except RuntimeError:  # Python starts no thread once it is finalizing
             run()
         return future
 
@@ -61,7 +57,7 @@ class LoopThread:
         """Whether the loop runs in this process."""
         return self._loop is not None
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def call[Result](self, function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Run a coroutine function in the background thread's event loop, and wait for its result.
 
         The function runs with the caller's context variables.

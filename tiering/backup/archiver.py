@@ -6,8 +6,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-
-from typing_extensions import override
+from typing import override
 
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue

@@ -34,7 +34,7 @@ from typing import Any
 
 from tiering.backup.coverage import RELIST_SECONDS, ArchiveCoverage, RangeRun, Rewind
 from tiering.backup.hints import LIST_BACKUPS_HINT
-from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
+from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, hold_lease, retry_when_released
 from tiering.backup.plan.doubts import assume_bad, find_suspects
 from tiering.backup.plan.source_inventory import list_not_compared
 from tiering.backup.plan.timelines import NEVER
@@ -524,7 +524,7 @@ class Catalogue:
             finally:
                 del self._held[key]
 
-    def run_when_free(self, store: StoreName, source: str, work: Callable[[], Result]) -> Result:
+    def run_when_free[Result](self, store: StoreName, source: str, work: Callable[[], Result]) -> Result:
         """Run `work`, waiting and retrying whenever another process holds the source's lease that `work` needs.
 
         Raises:
@@ -570,7 +570,7 @@ class Catalogue:
         text = "its test restore failed, although the backup itself may be intact"
         try:
             return f"{text}: {self.read_check(record)['problem']}"
-        except (CorruptCopy, KeyMissing):  # an unreadable record must not keep a recovery from trying the backup
+        except CorruptCopy, KeyMissing:  # an unreadable record must not keep a recovery from trying the backup
             return text
 
     def _read_caveats(self, listed: ListedBackup) -> list[str]:
@@ -579,7 +579,7 @@ class Catalogue:
         proofs = [record for record in listed.records if record.state is BackupState.PROVEN]
         try:
             return list(self.read_check(proofs[-1])["details"].get("not_compared", ()))
-        except (CorruptCopy, KeyMissing):  # the backup itself may be intact
+        except CorruptCopy, KeyMissing:  # the backup itself may be intact
             return ["unknown parts, because the record of the test restore is unreadable"]
 
     def _entry_or_placeholder(self, listed: ListedBackup) -> CatalogueEntry:

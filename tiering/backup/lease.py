@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from tiering.embedded import has_exited, identify_self
 from tiering.errors import AlreadyExists, KeyMissing, LeaseHeld, NoProgress, PermanentError, TransientError
@@ -25,7 +24,6 @@ from tiering.stores.epochs import CLOSED, HELD, EpochLog, RecordStore
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 EXPIRES_AFTER = timedelta(minutes=2)
 WAIT_MAX = timedelta(hours=24)
@@ -173,7 +171,7 @@ def hold_lease(
         lease.release()
 
 
-def retry_when_released(
+def retry_when_released[Result](
     records: RecordStore, subject: str, expires_after: timedelta, wait_max: timedelta, work: Callable[[], Result]
 ) -> Result:
     """Run `work`, waiting and retrying whenever it fails because the lease on `subject` is held.

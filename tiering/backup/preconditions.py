@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from contextlib import closing
 from datetime import UTC, datetime
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup.api import backups_to_take
 from tiering.backup.catalogue import Catalogue

@@ -98,7 +98,7 @@ def actor() -> str:
     """Return the name that the audit trail records for the current user."""
     try:
         return f"tiering ({getpass.getuser()})"
-    except (KeyError, OSError):  # a user id without a name, as in many containers
+    except KeyError, OSError:  # a user id without a name, as in many containers
         return "tiering"
 
 

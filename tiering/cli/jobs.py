@@ -170,7 +170,7 @@ def open_job_log(command: str) -> Iterator[JobLog]:
     log = JobLog()
     try:
         yield log
-    except (typer.Exit, typer.BadParameter):
+    except typer.Exit, typer.BadParameter:
         raise
     except Exception as exc:
         # The message of a library's exception may contain a secret.

@@ -9,7 +9,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from dotenv import dotenv_values
 from dotenv.parser import parse_stream
@@ -19,8 +18,6 @@ from tiering.config import prefect_api
 from tiering.errors import SettingsError
 from tiering.model.secret import LiveSecret
 from tiering.process.files import replace_file, sync_directory
-
-Model = TypeVar("Model", bound=BaseModel)
 
 
 @dataclass(eq=False)
@@ -43,7 +40,7 @@ class EnvFile:
                 lines = dotenv_values(self.file, encoding="utf-8")
                 self.values = {key.upper(): value for key, value in lines.items() if value}
                 self.seen = version
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             pass
         return self.values
 
@@ -65,7 +62,7 @@ def _cached_env_file(file: Path, *_: object) -> EnvFile:
     return EnvFile(file)
 
 
-def with_live_secrets(settings: Model, lines: EnvFile, environment: Mapping[str, str]) -> Model:
+def with_live_secrets[Model: BaseModel](settings: Model, lines: EnvFile, environment: Mapping[str, str]) -> Model:
     """Return a copy of `settings` whose secrets are reread from `.env` when they are used.
 
     Passwords can then be rotated while the program runs. Secrets that are set in the environment are not reread.

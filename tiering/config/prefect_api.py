@@ -254,7 +254,7 @@ class PrefectServer:
         variables = self.variables
         try:
             headers = dict(json.loads(variables.get(HEADERS, "{}")))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise errors.SettingsError(
                 "read settings", HEADERS, "the value is not a JSON object", 'Write the headers as in {"Name": "value"}.'
             ) from None
@@ -364,7 +364,7 @@ def _refusal_reason(response: httpx.Response) -> str:
     """
     try:
         body = dict(response.json())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return response.reason_phrase
     details = body.get("exception_detail") or body.get("detail") or response.reason_phrase
     if isinstance(details, list):

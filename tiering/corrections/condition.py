@@ -14,10 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cache, cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import pyarrow as pa
-from typing_extensions import override
 
 from tiering import errors
 from tiering.corrections.plan import SelectedKeys, Span, table_time

@@ -66,7 +66,7 @@ def _find_shared_keys(stores: Stores, dataset: Dataset, keys: Set[bytes], now: d
         conditions = []
         for rows in batched(zip(*(columns[place] for place in places), strict=True), KEYS_PER_QUERY):
             value_lists = [sql.Literal(tuple(set(values))) for values in zip(*rows, strict=True)]
-            tests = map(sql.SQL("{} IN {}").format, map(sql.Identifier, names), value_lists)
+            tests = map(sql.SQL("{} IN {}").format, map(sql.Identifier, names), value_lists, strict=False)
             conditions.append(sql.SQL(" AND ").join(tests).as_string(connection))
 
     select_list = ", ".join(key_expressions(stores, dataset))

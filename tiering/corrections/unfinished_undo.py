@@ -62,7 +62,7 @@ def running_undo(stores: Stores, root_names: Collection[str], arguments: str) ->
         undo = RunningUndo(stores, arguments, stopped_work)
         try:
             yield undo
-        except (errors.PermanentError, errors.LeaseHeld):
+        except errors.PermanentError, errors.LeaseHeld:
             # A check has refused the undo. After any other error, it is unknown whether a step has committed.
             if not (undo.has_changes or stopped_work):
                 with suppress(errors.TieringError):  # it would hide the refusal

@@ -9,7 +9,7 @@ import contextlib
 import secrets
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from tiering.embedded.ports import is_port_open
 from tiering.embedded.processes import ServerCommand, bare_environment
@@ -41,7 +41,7 @@ _INVALID_CONFIG = 93
 _NOT_INITIATED = 94
 _ELECTION_FAILED = 125
 
-Client: TypeAlias = "MongoClient[dict[str, Any]]"
+type Client = MongoClient[dict[str, Any]]
 
 
 class EmbeddedMongo:

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import re
 import shutil
-
-from typing_extensions import override
+from typing import override
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.postgres import EmbeddedPostgres

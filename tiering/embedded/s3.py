@@ -132,7 +132,7 @@ class EmbeddedS3:
             if not client.list_objects_v2(Bucket=PROBE).get("KeyCount"):
                 client.put_object(Bucket=PROBE, Key="probe", Body=b"ready")
             return bool(client.get_object(Bucket=PROBE, Key="probe")["Body"].read() == b"ready")
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
 
     def provision(self) -> None:

@@ -314,7 +314,7 @@ class Stack:
             self.replicas.set_count(count)
             try:
                 self._start_replicas()
-            except (StackError, OSError):
+            except StackError, OSError:
                 self.replicas.set_count(min(old_count, count))
                 with contextlib.suppress(StackError, OSError):  # report the first error
                     self._start_replicas()

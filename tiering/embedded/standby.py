@@ -6,9 +6,9 @@ import secrets
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from typing import override
 
 import psycopg2
-from typing_extensions import override
 
 from tiering.embedded.postgres import USER, EmbeddedPostgres
 from tiering.embedded.processes import chown_to_nobody, run_tool

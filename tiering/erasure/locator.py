@@ -14,7 +14,7 @@ from functools import cached_property
 from psycopg2 import sql
 
 from tiering.erasure.plan import DataSubject
-from tiering.erasure.stores.heaps import ALL_ROWS, Result, read_heap
+from tiering.erasure.stores.heaps import ALL_ROWS, read_heap
 from tiering.erasure.stores.mentions import MentionFinder
 from tiering.erasure.stores.pacing import ReadPacer
 from tiering.erasure.stores.postgres import PersonTable, bind_people, locate_rows
@@ -48,7 +48,9 @@ class RowLocator:
         """A MentionFinder that searches arbitrary bytes for the IDs of the people being erased."""
         return MentionFinder(self.people)
 
-    def query_rows(self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]) -> list[Result]:
+    def query_rows[Result](
+        self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]
+    ) -> list[Result]:
         """Run a query on each part of a table that may contain the people's rows, and concatenate the results.
 
         `query(connection, scope=...)` receives a SQL condition that selects the part. The people's IDs have already
@@ -86,7 +88,9 @@ class RowLocator:
             return [ALL_ROWS]
         return self._scopes.get((database.name, table.heap.file_id), {}).get(table.subject)
 
-    def _scan_table(self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]) -> list[Result]:
+    def _scan_table[Result](
+        self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]
+    ) -> list[Result]:
         results = []
         scopes = []
         ranges = table.heap.split()

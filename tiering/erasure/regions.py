@@ -145,7 +145,7 @@ class _MirroredDataset:
         """Return the ID hashes of the erased people who have rows in a Parquet file, or None if it is unreadable."""
         try:
             names = erased_names_in(self.stores, self.bucket, self.columns, key, registry)
-        except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException):
+        except errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException:
             return None
         return {subject.first.subject_hash for subject, _ in names or ()}
 

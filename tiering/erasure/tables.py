@@ -21,7 +21,7 @@ from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, KeyedRow, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import postgres as erasure_postgres
-from tiering.erasure.stores.heaps import ALL_ROWS, Result, pin_heap, read_heap, visit_tables
+from tiering.erasure.stores.heaps import ALL_ROWS, pin_heap, read_heap, visit_tables
 from tiering.erasure.stores.postgres import (
     PersonTable,
     bind_people,
@@ -167,7 +167,7 @@ def _list_person_tables(stores: Stores, column: SubjectColumn, connection: Conne
     return person_tables(connection, column, [d.name for d in stores.policies.datasets])
 
 
-def _visit_person_tables(
+def _visit_person_tables[Result](
     stores: Stores, column: SubjectColumn, visit: Callable[[Postgres, PersonTable], Result]
 ) -> list[tuple[str, PersonTable, Result]]:
     results = []

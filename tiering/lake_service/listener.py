@@ -111,7 +111,7 @@ class LakeListener:
             self._report_problem(f"closed a connection from {host}: {exc}")
             with suppress(OSError):
                 channel.flush(error_response(exc, "FATAL"))
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             pass  # the ordinary ends
         except OSError as exc:
             self._report_problem(f"closed a connection from {host}: {exc}")

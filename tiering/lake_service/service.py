@@ -8,8 +8,7 @@ from __future__ import annotations
 import threading
 from contextlib import closing
 from dataclasses import replace
-
-from typing_extensions import override
+from typing import override
 
 from tiering.context import load_policies
 from tiering.lake_service.limits import ServiceLimits, ServiceUsage

@@ -101,7 +101,7 @@ class Session:
         try:
             if size > SMALL_MESSAGE_BYTES:  # so that waiting sessions hold no lists of files
                 self._cursors.admit()
-        except (Refusal, errors.TieringError):
+        except Refusal, errors.TieringError:
             self._channel.skip(size)
             raise
         return self._channel.receive(size)

@@ -39,7 +39,7 @@ from tiering.query import (
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
-Batches = Generator[pa.RecordBatch, None, None]
+Batches = Generator[pa.RecordBatch]
 
 
 class SliceReader:

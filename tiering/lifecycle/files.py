@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tiering import errors
 from tiering.lifecycle.effects import TransitionEffects
@@ -49,9 +49,6 @@ ONE_CHUNK_MAX = 1 << 20
 
 BILLED_BYTES_MIN = {StorageClass.STANDARD_IA: 128 << 10, StorageClass.GLACIER_IR: 128 << 10}
 """The minimum billable object size on AWS."""
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
@@ -323,7 +320,7 @@ def _change_class(context: MoveContext, record: ObjectRecord, target_class: Stor
     """Change the storage class of one S3 object. Return None if the object was deleted or replaced meanwhile."""
     try:
         stat = context.stores.files.change_class(record.key, target_class, record.etag, keep_source=True)
-    except (errors.CommitConflict, errors.NotFound):
+    except errors.CommitConflict, errors.NotFound:
         return None
     return replace(record, etag=stat.etag, storage_class=stat.storage_class) if stat.size == record.size else None
 
@@ -331,7 +328,7 @@ def _change_class(context: MoveContext, record: ObjectRecord, target_class: Stor
 def _finish_class_change(context: MoveContext, record: ObjectRecord) -> ObjectRecord | None:
     try:
         stat = context.stores.files.finish_change(record.key, record.etag)
-    except (errors.CommitConflict, errors.NotFound):
+    except errors.CommitConflict, errors.NotFound:
         return None
     return replace(record, storage_class=stat.storage_class) if stat.size == record.size else None
 
@@ -355,7 +352,7 @@ def _update_records(context: MoveContext, before: Iterable[ObjectRecord], after:
             forget_objects(connection, context.stores.files.bucket, lost_keys)
 
 
-def _map_parallel(items: Iterable[T], action: Callable[[T], R]) -> list[R]:
+def _map_parallel[T, R](items: Iterable[T], action: Callable[[T], R]) -> list[R]:
     """Apply an action to the items concurrently and return the results in order. The first error cancels the rest."""
     with ThreadPoolExecutor(PARALLEL_REQUESTS, "files") as pool:
         try:

@@ -10,7 +10,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial, reduce
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -30,9 +30,6 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.pieces import SplitRelation, split_relation
-
-First = TypeVar("First")
-Second = TypeVar("Second")
 
 
 def copy_step_details(state: State) -> MoveDetails:
@@ -266,7 +263,7 @@ def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes
         )
 
 
-def run_concurrently(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
+def run_concurrently[First, Second](first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
     """Run two functions concurrently, and return both results.
 
     If `first` raises an error, that error is raised once both functions have finished.

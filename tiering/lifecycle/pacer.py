@@ -6,7 +6,6 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from psycopg2.extensions import connection as Connection
 
@@ -19,8 +18,6 @@ from tiering.stores.pacing import POLL_SECONDS, STALLED_SECONDS, Lag, wait_for_l
 from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
-
-Reading = TypeVar("Reading")
 
 
 @dataclass(slots=True)
@@ -74,7 +71,7 @@ class WritePacer:
         hint = f"Check that it is receiving WAL, or raise `sweep.wal_budget` ({format_bytes(self.wal_bytes_max)})."
         return Lag(size_bytes, f"{reader} is {format_bytes(size_bytes)} of WAL behind", hint)
 
-    def _read(self, limit: str, read: Callable[[Connection], Reading]) -> Reading | None:
+    def _read[Reading](self, limit: str, read: Callable[[Connection], Reading]) -> Reading | None:
         if limit in self._unreadable_limits:
             return None
         try:

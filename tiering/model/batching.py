@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def batched(items: Iterable[T], count: int) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], count: int) -> Iterator[list[T]]:
     """Yield the items in lists of `count`. The last list may be shorter."""
     remaining = iter(items)
     while batch := list(islice(remaining, count)):
@@ -37,7 +34,7 @@ def batched_within(values: Iterable[bytes], bytes_max: int, count_max: int | Non
         yield batch
 
 
-def batched_until(items: Iterable[T], bytes_enough: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batched_until[T](items: Iterable[T], bytes_enough: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group items into lists, and yield each list as soon as its total size reaches `bytes_enough`, without reading
     ahead.
     """

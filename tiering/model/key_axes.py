@@ -12,10 +12,8 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, override
 from uuid import UUID
-
-from typing_extensions import override
 
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.model.time_axis import DATED_RANGE, UNIX_EPOCH, TimeAxis, TimeFilter, describe_type
@@ -114,7 +112,7 @@ class KeyAxis(TimeAxis):
     def position_of(self, value: Any) -> datetime | None:
         try:
             millis = self.epoch_millis + self._ticks(value)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
         first, last = ((at - UNIX_EPOCH) // _MILLI for at in DATED_RANGE)
         return UNIX_EPOCH + min(max(millis, first), last) * _MILLI

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 from tiering.model import Dataset, Form
 
-T = TypeVar("T")
 
-
-def select_by_kind(dataset: Dataset, *, table: T, documents: T, files: T | None) -> T:
+def select_by_kind[T](dataset: Dataset, *, table: T, documents: T, files: T | None) -> T:
     """Return `table`, `documents` or `files`, depending on what the dataset consists of.
 
     Every kind is a required argument, so the type checker finds each place that a new kind must implement.

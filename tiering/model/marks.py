@@ -69,7 +69,7 @@ class Mark:
             changing = [(name, datetime.fromisoformat(begin)) for name, begin in document.get("changing", ())]
             versions = document.get("versions")
             return cls(int(document["number"]), str(document["token"]), horizons, ids, rows, versions, changing)
-        except (TypeError, KeyError, ValueError, AttributeError, OverflowError):
+        except TypeError, KeyError, ValueError, AttributeError, OverflowError:
             return None
 
 

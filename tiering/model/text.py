@@ -120,7 +120,7 @@ def escape_record(record: logging.LogRecord) -> logging.LogRecord:
     """Escape a record's message. A line break in an argument becomes a space. A traceback keeps its lines."""
     try:
         text = record.getMessage()
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         return record  # the handler reports the malformed call
     safe_text = lines(text.replace("\n", " ") if record.args else text)
     if safe_text != text:  # otherwise keep the arguments, which some formatters read

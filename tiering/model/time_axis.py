@@ -16,9 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any, ClassVar
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Any, ClassVar, override
 
 from tiering.model import Column, Dataset, Kind, TimeFormat, Unit
 from tiering.model.document_time import END, FIRST, MICROS_PER
@@ -131,7 +129,7 @@ class TimeAxis(ABC):
         """Return the date, as YYYY-MM-DD, of a column value in PostgreSQL's text form; "" if it is not a time."""
         try:
             at = self.time_of(self.parse(text))
-        except (ValueError, ArithmeticError):  # the column's type has changed
+        except ValueError, ArithmeticError:  # the column's type has changed
             return text[:10]
         return at.date().isoformat() if at else ""
 
@@ -356,7 +354,7 @@ class EpochAxis(TimeAxis):
     def time_of(self, value: Any) -> datetime | None:
         try:
             return _calendar_time(value) or _clamped_time(math.floor(Fraction(value) * self.tick_micros))
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             return None
 
     @override

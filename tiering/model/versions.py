@@ -131,7 +131,8 @@ class Version:
             values[name] = datetime.fromisoformat(values[name]).replace(tzinfo=UTC)
         for name in ("undone_move_ids", "returned_move_ids"):
             values[name] = tuple(values[name])
-        return cls(**values | {"cause": Cause(values["cause"]), "place": Place(values["place"])})
+        values.update(cause=Cause(values["cause"]), place=Place(values["place"]))
+        return cls(**values)
 
     @property
     def order(self) -> tuple[int, int, int]:

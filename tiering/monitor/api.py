@@ -13,8 +13,7 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from tiering.access.plan import EXCHANGES, sessions_for
 from tiering.backup import IdleCheckFilter, open_catalogue, open_vault, sources_of

@@ -8,11 +8,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from datetime import datetime
-from typing import ClassVar
+from typing import ClassVar, override
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
-from typing_extensions import override
 
 from tiering import lifecycle
 from tiering.lifecycle import documents

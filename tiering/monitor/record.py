@@ -48,7 +48,7 @@ def load_state(file: Path, history: PollHistory, now: float) -> tuple[AlertState
             if saved["version"] == VERSION:
                 history.load_columns(arrays, now)
                 return states, SentNotifications({key: at for key, at in sent.items() if key[0] in BY_NAME})
-    except (OSError, EOFError, BadZipFile, ValueError, KeyError, TypeError):
+    except OSError, EOFError, BadZipFile, ValueError, KeyError, TypeError:
         pass
     return {}, SentNotifications()
 

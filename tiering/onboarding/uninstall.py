@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 from tiering import errors
 from tiering.backup import SLOT
@@ -33,8 +33,6 @@ from tiering.stores.owner.take_over import end_installation
 from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.ownership import find_foreign_names
-
-T = TypeVar("T")
 
 
 def is_installed(stores: Stores) -> bool:
@@ -183,7 +181,7 @@ def _dataset_names(stores: Stores) -> list[str]:
     )
 
 
-def _in_transaction(database: Postgres, function: Callable[..., T], *arguments: Any) -> T:
+def _in_transaction[T](database: Postgres, function: Callable[..., T], *arguments: Any) -> T:
     """Call a function in its own transaction. One transaction for all tables could exhaust the server's locks."""
 
     def attempt() -> T:

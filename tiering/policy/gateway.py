@@ -89,4 +89,4 @@ def read_field_paths(value: object, at: PolicyKey) -> tuple[str, ...]:
     for name in names:
         if not isinstance(name, str) or not re.fullmatch(rf"{_NAME}(\.{_NAME})*", name):
             raise at.error(f"{name!r} is not a field name", "Write names or dotted paths, such as [symbol, author.id].")
-    return tuple(names)
+    return tuple(map(str, names))

@@ -98,7 +98,7 @@ def _read_filter(value: object, at: PolicyKey) -> str:
     try:
         # The keys are not sorted, because MongoDB compares embedded documents in the order of their fields.
         text = json.dumps(json.loads(value) if isinstance(value, str) else value, default=_encode_time, allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise at.error("the value must be a mapping, or the JSON text of one", _FILTER_EXAMPLE) from None
     query = json.loads(text)
     if not isinstance(query, dict) or not query:

@@ -485,7 +485,7 @@ def _read_zone(value: object, at: PolicyKey) -> str:
     try:
         if isinstance(value, str) and value != "localtime":  # which differs from machine to machine
             return ZoneInfo(value).key
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         pass
     raise at.error(f"{value!r} is not a time zone", "Write an IANA name, for example UTC or Asia/Shanghai.")
 

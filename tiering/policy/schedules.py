@@ -209,7 +209,7 @@ def _read_zone(value: object, at: PolicyKey) -> str:
         # The files `localtime`, `posix/…` and `right/…` exist only on some machines.
         if isinstance(value, str) and value[:1].isupper():
             return ZoneInfo(value).key
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         pass
     zones = {
         name.lower(): zone for zone in sorted(available_timezones() - {"localtime"}) for name in _zone_aliases(zone)

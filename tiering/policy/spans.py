@@ -13,7 +13,6 @@ from calendar import monthrange
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
-from typing import TypeVar
 
 from tiering.errors import PolicyError
 from tiering.model import Span
@@ -152,10 +151,7 @@ def unit_bounds(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
     return begin, LATEST if LATEST - utc_time < length - elapsed else utc_time + (length - elapsed)
 
 
-Bound = TypeVar("Bound", datetime, int)
-
-
-def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
+def merge_ranges[Bound: (datetime, int)](ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
     """Merge ranges that touch or overlap, and return the result in order."""
     merged_ranges: list[tuple[Bound, Bound]] = []
     for begin, end in sorted(ranges):

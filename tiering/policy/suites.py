@@ -167,7 +167,7 @@ def _load_json(text: str, at: PolicyKey) -> object:
         raise at.error(
             f"the file is not JSON in line {exc.lineno}, column {exc.colno}: {exc.msg}", _FORMAT_HINT
         ) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise at.error(
             "the JSON cannot be parsed, because a number is too long or values are nested too deeply"
         ) from None

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def wait_while(pending: Callable[[], T], seconds: float, pause_seconds: float, *, extends_on_change: bool = False) -> T:
+def wait_while[T](
+    pending: Callable[[], T], seconds: float, pause_seconds: float, *, extends_on_change: bool = False
+) -> T:
     """Call `pending` repeatedly until it returns a false value or the time limit is reached.
 
     Args:

@@ -13,7 +13,6 @@ from datetime import datetime
 from functools import cache, partial
 from itertools import pairwise
 from operator import add
-from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
@@ -36,7 +35,6 @@ UNITS_HEATED_MAX = 100
 ATTEMPTS = 6
 """How many times a query tries to fetch its rows, if concurrent moves between tiers keep interrupting it."""
 
-T = TypeVar("T")
 UnitBegins = dict[str, list[datetime]]
 """Maps each dataset's name to the start times of the time ranges that a query has read."""
 
@@ -54,7 +52,7 @@ def fetch_scans(
     cutoffs = [times[0] if times else None for times in candidates]
     while True:
         # All tables are read again, because the answer must come from one snapshot.
-        current = list(map(cut_scan, scans, cutoffs))
+        current = list(map(cut_scan, scans, cutoffs, strict=False))
         begins = fetch(current)
         short_counts = {}
         for position, (scan, cutoff) in enumerate(zip(scans, cutoffs, strict=True)):
@@ -88,7 +86,7 @@ def _search_cutoff(
     """
     for end, cutoff in pairwise(candidates):
         fetch([cut_scan(scan, cutoff, end)])
-        counts = list(map(add, counts, count_newest_rows(engine, scan, cutoff, end)))
+        counts = list(map(add, counts, count_newest_rows(engine, scan, cutoff, end), strict=False))
         if are_enough(scan, counts):
             return cutoff
     return None
@@ -161,7 +159,7 @@ def _fetch_from_replica(
             return {}
 
 
-def retry_after_moves(subject: str, fetch: Callable[[], T]) -> T:
+def retry_after_moves[T](subject: str, fetch: Callable[[], T]) -> T:
     """Call `fetch`, and retry if it raises NotFound because rows moved to another tier during the read.
 
     Raises StoreUnavailable after ATTEMPTS failed calls.

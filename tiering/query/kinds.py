@@ -9,8 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-
-from typing_extensions import override
+from typing import override
 
 from tiering.lifecycle.plan import plan_columns
 from tiering.lifecycle.schema import read_layout

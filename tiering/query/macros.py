@@ -194,7 +194,7 @@ def _explain_comparison_errors(origin: TextOrigin) -> Iterator[None]:
     """Convert PostgreSQL's rejection of a comparison into a BadQuery error that identifies the columns."""
     try:
         yield
-    except (errors.AccessDenied, errors.TransientError):
+    except errors.AccessDenied, errors.TransientError:
         raise
     except errors.TieringError as exc:
         raise column_error(origin, f"cannot be compared: {exc.cause}") from exc

@@ -200,7 +200,7 @@ def _sort_expressions(
 
 def read_lake_documents(
     stores: Stores, dataset: Dataset, span: Span, texts: Mapping[str, Sequence[str]], now: datetime
-) -> Generator[tuple[list[bytes], list[bytes]], None, None]:
+) -> Generator[tuple[list[bytes], list[bytes]]]:
     """Yield the BSON documents of a time range from the Parquet files on S3, in unordered batches.
 
     `texts` maps text fields to their accepted values. Each batch is a pair of lists. The first list has the documents

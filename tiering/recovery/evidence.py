@@ -116,7 +116,7 @@ def verify_evidence_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str
         document = record["document"]
         if record["kind"] != KIND or not isinstance(document, dict):
             raise KeyError("kind")
-    except (ValueError, KeyError, TypeError, AttributeError, binascii.Error, errors.CorruptCopy):
+    except ValueError, KeyError, TypeError, AttributeError, binascii.Error, errors.CorruptCopy:
         raise _invalid_evidence_error("the file is not an evidence record (a signed drill report)", hint) from None
     if public_key not in trusted_keys:
         raise _invalid_evidence_error(
@@ -125,7 +125,7 @@ def verify_evidence_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str
         )
     try:
         Ed25519PublicKey.from_public_bytes(b64decode(public_key)).verify(signature, _canonical_json(record))
-    except (InvalidSignature, ValueError, RecursionError):
+    except InvalidSignature, ValueError, RecursionError:
         raise _invalid_evidence_error(
             "the signature does not match the drill report",
             "The report was modified. Use the copy in the backup repository.",
@@ -220,7 +220,7 @@ def signers_of(settings: Settings | RecoverySettings) -> list[EvidenceSigner]:
     if settings.evidence_key is not None:
         try:
             evidence_key = b64decode(settings.evidence_key.get_secret_value(), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             evidence_key = b""
         if len(evidence_key) != 32:
             raise errors.SettingsError(

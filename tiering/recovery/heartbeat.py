@@ -21,10 +21,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from typing import override
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.plan import first_beat, next_beat, plan_resume

@@ -429,7 +429,7 @@ class FailoverRun:
     def _suggest_abort_on_error(self) -> Iterator[None]:
         try:
             yield
-        except (errors.TieringError, KeyboardInterrupt):
+        except errors.TieringError, KeyboardInterrupt:
             hint = (
                 f"To continue, run this command again. To cancel the failover, run `tiering failover --to {self._to} "
                 "--abort`."

@@ -32,8 +32,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup import addresses_of
 from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError, TransientError

@@ -11,8 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 from tiering.context import open_current_stores
 from tiering.errors import HeldError, NotFound, PolicyError, TieringError, TransientError

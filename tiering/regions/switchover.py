@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from tiering import errors
 from tiering.model.regions import RegionPolicy
@@ -26,8 +25,6 @@ from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import RegionPostgres, flush_wal, replayed_lsn
-
-At = TypeVar("At")
 
 POLL_SECONDS = 0.05
 STALL_SECONDS = 60.0
@@ -118,7 +115,7 @@ def drain_members(old: RegionMembers, new: RegionMembers) -> None:
     _await_replica(new.name, lambda: new.most_advanced().applied_position, lambda at: at >= end)
 
 
-def _await_replica(name: str, position: Callable[[], At], has_caught_up: Callable[[At], bool]) -> None:
+def _await_replica[At](name: str, position: Callable[[], At], has_caught_up: Callable[[At], bool]) -> None:
     """Wait for a replica to catch up, for as long as it makes progress.
 
     Raises:

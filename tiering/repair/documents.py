@@ -12,9 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property, partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering import errors
 from tiering.backup.api import backed_up_stores

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from itertools import product
+from typing import override
 
 from psycopg2 import sql
-from typing_extensions import override
 
 from tiering import errors
 from tiering.lifecycle import list_tiered_units, retry_while_moving

@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager, closing
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from statistics import fmean
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.embedded import REGIONS, REPLICAS_MAX, Stack, measure_work, write_private
@@ -163,7 +163,7 @@ class EmbeddedReplicas(NodeScaler):
         try:
             saved = json.loads(self.load())["reading"]
             earlier = CpuReading(float(saved["clock"]), dict(saved["seconds"]))
-        except (ValueError, KeyError, TypeError):  # missing, or written by another version
+        except ValueError, KeyError, TypeError:  # missing, or written by another version
             earlier = None
         self._reading = self._read_cpu()
         if (

@@ -9,9 +9,9 @@ from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from datetime import datetime
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.embedded import Stack

@@ -6,9 +6,7 @@ import json
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Protocol
-
-from typing_extensions import override
+from typing import Any, Protocol, override
 
 from tiering.model.scaling import Decision, Sample, Scaled, ScalingPolicy
 from tiering.policy.scaling import DEFAULTS, parse_scaling
@@ -68,7 +66,7 @@ class ScalingHistory:
             saved = json.loads(text)
             samples = (Sample(datetime.fromisoformat(at), use, nodes) for at, use, nodes in saved.get("samples", ()))
             return ScalingHistory(datetime.fromisoformat(saved["changed_at"]), tuple(samples))
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             return ScalingHistory(now)
 
 

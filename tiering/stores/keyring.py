@@ -72,7 +72,7 @@ class Keyring:
         """
         try:
             return _record_cipher(self.find(body[:_ID_BYTES], name)).decrypt(body[_ID_BYTES:], [name.encode()])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise CorruptCopy(
                 "decrypt",
                 name,
@@ -94,7 +94,7 @@ def _parse_keys(text: str) -> dict[bytes, bytes]:
     for encoded_key in filter(None, (encoded_key.strip() for encoded_key in text.split(","))):
         try:
             key = b64decode(encoded_key, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             key = b""
         if len(key) != KEY_BYTES:
             hint = (

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from pydantic import SecretStr
 
@@ -14,10 +13,8 @@ from tiering.model.secret import LiveSecret
 PAUSES = (0.05, 0.1, 0.2)
 """Seconds between attempts. The new password is written to its file just before the server accepts it."""
 
-Result = TypeVar("Result")
 
-
-def log_in(secret: SecretStr, attempt: Callable[[], Result], is_refusal: Callable[[Exception], bool]) -> Result:
+def log_in[Result](secret: SecretStr, attempt: Callable[[], Result], is_refusal: Callable[[Exception], bool]) -> Result:
     """Call `attempt`, which reads the secret. Retry a rejected login if the secret can be rotated."""
     for pause in PAUSES if isinstance(secret, LiveSecret) else ():
         try:
@@ -29,7 +26,7 @@ def log_in(secret: SecretStr, attempt: Callable[[], Result], is_refusal: Callabl
     return attempt()
 
 
-async def log_in_async(
+async def log_in_async[Result](
     secret: SecretStr, attempt: Callable[[], Awaitable[Result]], is_refusal: Callable[[Exception], bool]
 ) -> Result:
     """The asynchronous version of `log_in`."""

@@ -9,13 +9,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
-
-T = TypeVar("T")
-Result = TypeVar("Result")
 
 
-def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
+def read_ahead[T](*sources: Iterable[T]) -> Generator[T]:
     """Iterate over the batches of several sources, while background threads fetch the next batch of each source.
 
     Only one batch per source is fetched ahead, to limit memory use. Each source's batches keep their order, but batches
@@ -30,7 +26,9 @@ def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
                 yield batch
 
 
-def map_in_background(process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1) -> Iterator[Result]:
+def map_in_background[T, Result](
+    process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1
+) -> Iterator[Result]:
     """Apply `process` to each batch on up to `lanes` background threads, and yield the results in order.
 
     Once the generator has exited, for any reason, no call is still running. The caller can then safely delete or repeat

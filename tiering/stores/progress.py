@@ -8,14 +8,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextvars import copy_context
 from datetime import timedelta
-from typing import TypeVar
 
 from tiering.model.text import PROGRESS_LOGGER, plural, significant
 
 log = logging.getLogger(PROGRESS_LOGGER)
 
 INTERVAL_SECONDS = 30.0
-Batch = TypeVar("Batch", bound=Sized)
 
 
 class Progress:
@@ -65,7 +63,7 @@ class Progress:
                 self._logged_at = now
                 self._context.run(log.info, "%s: %s", self._title, self._describe(now - self._began_at))
 
-    def track(self, batches: Iterable[Batch], work: float | None = None) -> Iterator[Batch]:
+    def track[Batch: Sized](self, batches: Iterable[Batch], work: float | None = None) -> Iterator[Batch]:
         """Yield the batches unchanged, and count their rows. `work` is passed to `advance` for each batch."""
         for batch in batches:
             self.advance(len(batch), work)

@@ -144,7 +144,7 @@ def read_limit_seconds() -> int:
     """Return `TIERING_NO_PROGRESS_SECONDS`; 0 means no limit."""
     try:
         return load_watchdog_settings().no_progress_seconds
-    except (SettingsError, OSError):  # a program that builds its own settings may run beside another's `.env`
+    except SettingsError, OSError:  # a program that builds its own settings may run beside another's `.env`
         return int(WatchdogSettings.model_fields["no_progress_seconds"].default)
 
 

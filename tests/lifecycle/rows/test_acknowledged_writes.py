@@ -52,7 +52,7 @@ def write_until(stop, shop, statements):
             statement = next(statements)
             try:
                 cursor.execute(f'SET search_path = "Shop"; {statement}')
-            except (psycopg2.errors.ObjectNotInPrerequisiteState, psycopg2.errors.CheckViolation):
+            except psycopg2.errors.ObjectNotInPrerequisiteState, psycopg2.errors.CheckViolation:
                 continue  # not acknowledged
             outcomes[statement.split()[0], cursor.rowcount] += 1
             if cursor.rowcount:

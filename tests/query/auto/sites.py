@@ -106,7 +106,7 @@ def _in_utc(value):
 
 
 def is_same_row(row, expected):
-    return all(map(_is_same_value, row, expected))
+    return all(map(_is_same_value, row, expected, strict=False))
 
 
 def _is_same_value(value, expected):

@@ -93,7 +93,7 @@ class Engines:
     def run_in_duckdb(self, statement):
         try:
             return self.engine.execute(statement).fetchall()
-        except (duckdb.BinderException, duckdb.CatalogException, duckdb.ParserException):
+        except duckdb.BinderException, duckdb.CatalogException, duckdb.ParserException:
             raise
         except duckdb.Error:
             return None

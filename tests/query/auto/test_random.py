@@ -144,7 +144,7 @@ def test_random_statements_give_the_plain_tables_result(site, keys_by_result, pa
         zone = generator.dice.choice(ZONES)
         try:
             site.ask_twin(statement, zone)
-        except (psycopg2.errors.CollationMismatch, psycopg2.errors.IndeterminateCollation):
+        except psycopg2.errors.CollationMismatch, psycopg2.errors.IndeterminateCollation:
             outcomes["invalid"] += 1
             continue
         except psycopg2.DataError:

@@ -73,7 +73,7 @@ def run(command: str, place: Path) -> str:
 
 def install(command: str, place: Path) -> Path:
     """Create the page's environment in a directory, and run a `pip install` command."""
-    run(steps()[0].replace("python3", PYTHON, 1), place)
+    run(steps()[0].replace("python3.14", PYTHON, 1), place)
     run(command.replace("pip install", UV_INSTALL), place)
     return place / "env"
 

@@ -39,7 +39,7 @@ def test_the_example_flow_runs_as_a_script_and_as_a_deployment():
         (project / "tasks.py").write_text(OWN_TASKS)
         (project / "ingest.py").write_text(EXAMPLE)
         (project / "bars.csv").write_text(BARS_CSV)
-        run(steps()[0].replace("python3", PYTHON, 1), project)
+        run(steps()[0].replace("python3.14", PYTHON, 1), project)
         install = f"env -u UV_CONSTRAINT {UV_INSTALL}"
         versions = "python -c 'import duckdb, prefect; print(duckdb.__version__, prefect.__version__)'"
         run(f"{install} prefect duckdb", project)

@@ -122,7 +122,7 @@ def _fetch(pair, statement, *values):
     """Return the twin's rows, or None if they have a value that Python's types cannot hold."""
     try:
         return pair.world.fetch(statement, *values)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         if not pair.setup.is_extreme:
             raise
         return None
@@ -145,7 +145,7 @@ def _read_twin(pair, request, form, *, with_numbers=False):
         return rows
     try:
         return pa.table({c: pa.array([row[c] for row in rows], type_ or pa.string()) for c, type_ in types.items()})
-    except (pa.ArrowException, TypeError, ValueError, OverflowError):
+    except pa.ArrowException, TypeError, ValueError, OverflowError:
         return None
 
 

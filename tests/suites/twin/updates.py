@@ -93,7 +93,7 @@ class Updates:
         self.world.execute("BEGIN")
         try:
             return int(self.world.execute(statement).removeprefix("UPDATE "))
-        except (asyncpg.DataError, asyncpg.IntegrityConstraintViolationError):
+        except asyncpg.DataError, asyncpg.IntegrityConstraintViolationError:
             return None
         finally:
             self.world.execute("ROLLBACK")

@@ -82,5 +82,5 @@ class Moto:
         try:
             with urllib.request.urlopen(f"{self.url}/moto-api/", timeout=2):
                 return True
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             return False

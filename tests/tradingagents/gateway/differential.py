@@ -49,7 +49,7 @@ class Incidents:
         self._own = own
         self._world = own.world
 
-    def draw(self, chance: random.Random) -> Iterator[Generator[None, None, None]]:
+    def draw(self, chance: random.Random) -> Iterator[Generator[None]]:
         """Yield all kinds in a random order, and then mostly the cheap ones."""
         cheap = [self.restored_dump, self.dump_on_new_server, self.lost_stubs, self.outage]
         kinds = [*cheap, self.pitr, self.pitr_with_loss]
@@ -57,7 +57,7 @@ class Incidents:
             yield from (kind() for kind in chance.sample(kinds, len(kinds)))
             kinds += cheap * 2
 
-    def restored_dump(self, *dropped: str) -> Generator[None, None, None]:
+    def restored_dump(self, *dropped: str) -> Generator[None]:
         dumps = [DatabaseDump(self._world, database) for database in (self._world.direct, self._world.twin)]
         yield
         for name in dropped:
@@ -67,28 +67,28 @@ class Incidents:
         yield
         self._rebuild()
 
-    def dump_on_new_server(self) -> Generator[None, None, None]:
+    def dump_on_new_server(self) -> Generator[None]:
         yield from self.restored_dump(STATE)
 
-    def lost_stubs(self) -> Generator[None, None, None]:
+    def lost_stubs(self) -> Generator[None]:
         yield
         self._world.stubs.drop()
         yield
         self._rebuild()
 
-    def outage(self) -> Generator[None, None, None]:
+    def outage(self) -> Generator[None]:
         yield
         self._own.site.stack.stop("postgres")
         yield
         self._own.site.stack.restart("postgres")
 
-    def pitr(self) -> Generator[None, None, None]:
+    def pitr(self) -> Generator[None]:
         at = self._own.back_up("--no-prove")
         yield
         assert (ran := self._own.recover(at)).code == 0, ran
         yield
 
-    def pitr_with_loss(self) -> Generator[None, None, None]:
+    def pitr_with_loss(self) -> Generator[None]:
         """The remedy saves the lost versions again, from the twin."""
         at = self._own.back_up("--no-prove")
         world = self._world

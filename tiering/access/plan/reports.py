@@ -65,7 +65,7 @@ def parse_report(text: str) -> ClientReport | None:
         times = {}
         for name, steps in raw["times"].items():
             times[str(name)] = {step: count for step, count in _parse_buckets(steps) if STEP_MIN <= step <= STEP_MAX}
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return None
     return ClientReport(reads, errors, times)
 

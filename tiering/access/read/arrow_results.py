@@ -47,7 +47,7 @@ def typed_array(column: ColumnType, values: Sequence[Any]) -> pa.Array:
 def tuples_to_table(columns: Sequence[ColumnType], tuples: Sequence[Sequence[Any]]) -> pa.Table:
     """Build a table of rows that were read with the columns' `arrow_cast`."""
     values = list(zip(*tuples, strict=True)) or [() for _ in columns]
-    return pa.table(list(map(typed_array, columns, values)), names=[column.name for column in columns])
+    return pa.table(list(map(typed_array, columns, values, strict=False)), names=[column.name for column in columns])
 
 
 def records_to_table(records: Sequence[Any], names: Sequence[str]) -> pa.Table:

@@ -40,7 +40,7 @@ def _copy_value(value: Any) -> Any:
     """Copy deeply, but share the members that Python cannot copy, such as asyncpg's records."""
     try:
         return copy.deepcopy(value)
-    except (TypeError, RuntimeError, copy.Error):
+    except TypeError, RuntimeError, copy.Error:
         if type(value) is dict:
             return {name: _copy_value(member) for name, member in value.items()}
         if type(value) in (list, tuple):

@@ -176,7 +176,7 @@ class TableReadPath:
                 if is_hot_table or not dataset.is_tiered:
                     return convert_tuples(read.columns, await self._read_hot_table(read), as_arrow)
                 return convert_tuples(read.columns, await self._read_moving(read), as_arrow)
-            except (_StaleError, errors.CommitConflict):  # the views report a move since the snapshot as a conflict
+            except _StaleError, errors.CommitConflict:  # the views report a move since the snapshot as a conflict
                 pass
             except errors.PermanentError:
                 # A statement also fails if its columns or its view are out of date, so try once with current ones.
@@ -199,7 +199,7 @@ class TableReadPath:
             return bool(
                 (await self._hot.fetch(f"SELECT {' OR '.join(conditions)}", *select.values, seconds=seconds))[0][0]
             )
-        except (errors.AccessDenied, errors.SchemaMismatch):
+        except errors.AccessDenied, errors.SchemaMismatch:
             return True
 
     def _hot_source(self, read: _TableRead) -> AsyncPostgres | ReadReplicas:
@@ -237,7 +237,7 @@ class TableReadPath:
         if monotonic() >= self._by_view.get(dataset.name, 0.0):
             try:
                 return await self._read_live(read, since)
-            except (errors.AccessDenied, errors.SchemaMismatch):
+            except errors.AccessDenied, errors.SchemaMismatch:
                 # The function is being replaced, not installed, or denied to this role. The view has the same rows.
                 rows = await self._read_live(read, None)
                 self._by_view[dataset.name] = monotonic() + VIEW_SECONDS

@@ -100,7 +100,7 @@ class AsyncMongoDatabase:
                 )
                 self._seeds = mongo_errors.known_members(self._client)
             return self._client.get_default_database(codec_options=_codec())[name]
-        except (pymongo.errors.PyMongoError, ValueError):
+        except pymongo.errors.PyMongoError, ValueError:
             raise mongo_errors.bad_url_error(self.name) from None
 
     async def find(

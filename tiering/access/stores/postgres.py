@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 import asyncpg
@@ -32,7 +32,7 @@ from tiering.stores.login import log_in_async
 from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
 from tiering.stores.postgres.urls import member_urls
 
-AsyncConnection: TypeAlias = asyncpg.Connection
+type AsyncConnection = asyncpg.Connection
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +44,6 @@ _CONNECTION_ERRORS = (
     OSError, asyncpg.InterfaceError, asyncpg.PostgresConnectionError, ConnectionError,
     asyncpg.InternalClientError,  # the connection broke during an operation
 )  # fmt: skip
-
-Result = TypeVar("Result")
 
 
 @lru_cache(maxsize=4096)
@@ -122,7 +120,7 @@ class AsyncPostgres:
             await self.run(lambda connection: connection.execute(statement, *arguments), seconds, "write", subject)
         )
 
-    async def run(
+    async def run[Result](
         self, action: Callable[[Any], Awaitable[Result]], seconds: float, operation: str, subject: str = ""
     ) -> Result:
         """Run `action` on a pooled connection, with a timeout. Raises like `fetch`."""

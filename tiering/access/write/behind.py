@@ -30,7 +30,7 @@ from tiering.access.stores.journal.appending import WriteJournal, create_journal
 from tiering.access.stores.journal_rows import is_constraint_violation
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.batches import WriteBatch
-from tiering.access.write.flushing import FLUSH_SECONDS, FlushSource, JournalFlusher, Result, with_retries
+from tiering.access.write.flushing import FLUSH_SECONDS, FlushSource, JournalFlusher, with_retries
 from tiering.access.write.records import BATCH_ROWS_MAX, JournalRecord, encode_record, first_batch
 from tiering.access.write.replay import replay_journals
 from tiering.access.write.rows import group_by_columns
@@ -51,7 +51,7 @@ WAITING_ROWS_MAX is the same limit as a number of rows.
 """
 
 Row = Mapping[str, Any]
-Writer = Callable[[Dataset, Sequence[Row], float], Awaitable[Result]]
+type Writer[Result] = Callable[[Dataset, Sequence[Row], float], Awaitable[Result]]
 
 
 class WriteBehind:
@@ -360,7 +360,7 @@ class WriteBehind:
         self._reported_count = self._source.rejected_count if self._source else 0
         return self._reported_count == reported_count
 
-    async def write_after_backlog(
+    async def write_after_backlog[Result](
         self, write: Writer[Result], dataset: Dataset, rows: Sequence[Row], seconds: float
     ) -> Result:
         """Run an unbuffered write, after waiting for the buffered writes that it depends on.

@@ -129,5 +129,5 @@ def _table_time(dataset: Dataset, row: Row) -> datetime | None:
     text = row.get(dataset.time_column) or ""
     try:
         return time_of(dataset, time_axis(dataset).parse(text))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return None

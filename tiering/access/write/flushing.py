@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from tiering import errors
 from tiering.access.directory import DatasetDirectory
@@ -43,8 +42,6 @@ MERGE_BATCHES = 20
 
 RETRYABLE = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
 """Errors that are not caused by the rows. The write is retried."""
-
-Result = TypeVar("Result")
 
 
 @dataclass(eq=False, slots=True)
@@ -79,7 +76,7 @@ class FlushSource:
             self.own.replayed.add(xid)
 
 
-async def with_retries(attempt: Callable[[], Awaitable[Result]]) -> Result:
+async def with_retries[Result](attempt: Callable[[], Awaitable[Result]]) -> Result:
     """Retry with exponential backoff for as long as the error is retryable."""
     wait = RETRY_SECONDS
     while True:

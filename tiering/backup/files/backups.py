@@ -9,10 +9,10 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path, PurePosixPath
+from typing import override
 from urllib.parse import quote
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
@@ -103,7 +103,7 @@ class FileBackups(StoreBackups):
             try:
                 # The digest covers every symbolic link, so none may be skipped. The comparison follows no link.
                 result = restore_snapshot(vault, backup, into, outside_links=True)
-            except (CorruptCopy, NotFound):
+            except CorruptCopy, NotFound:
                 verify_objects(vault, backup, details)  # records the chunks that the next backup must not reuse
                 raise
             verify_objects(vault, backup, details)

@@ -10,11 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, override
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunk_checks import verify_changes
@@ -241,7 +240,7 @@ def buckets_in_use(settings: Settings) -> dict[str, Bucket]:
         if "files" in buckets and not needs_files_bucket(load_policies(settings.policies)):
             try:
                 buckets["files"].require_bucket()
-            except (NotFound, AccessDenied):
+            except NotFound, AccessDenied:
                 del buckets["files"]
     return buckets
 

@@ -86,7 +86,7 @@ def _read_copy(
 ) -> Iterator[bytes]:
     try:
         yield from stream_version(reader, version)
-    except (CorruptCopy, NotFound):
+    except CorruptCopy, NotFound:
         verify_objects(reader.vault, backup, details)  # records the chunks that the next backup must not reuse
         raise
 

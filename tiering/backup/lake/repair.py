@@ -125,7 +125,7 @@ class ObjectRepair:
         while by_key:
             try:
                 backup = next(entries).backup
-            except (StopIteration, errors.NotFound):  # no more backups, or no backup bucket
+            except StopIteration, errors.NotFound:  # no more backups, or no backup bucket
                 return
             try:
                 chunks, versions = read_inventory(catalogue.vault, backup)

@@ -287,7 +287,7 @@ class _CopySearch:
         for entry in self.catalogue.entries(StoreName.LAKE, self.source):
             try:
                 inventory = read_inventory(self.catalogue.vault, entry.backup, seen_ids)
-            except (CorruptCopy, NotFound):
+            except CorruptCopy, NotFound:
                 continue  # a corrupt inventory must not hide the others
             seen_ids.add(entry.backup.backup_id)
             for version in inventory.versions:

@@ -133,7 +133,7 @@ def _put_version(
 ) -> None:
     with file, suppress(AlreadyExists):  # written since the listing, or by an attempt whose response was lost
         file.seek(0)
-        sha256 = version.sha256 or hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+        sha256 = version.sha256 or hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[call-overload]
         transfer.run(
             lambda: bucket.put_restored(version.key, file, version.size, sha256, version.attributes, may_lock=may_lock)
         )

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
+from typing import override
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups

@@ -16,14 +16,14 @@ from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, hash_batches
 
 
-def read_collection(vault: Vault, collection: DumpedCollection) -> Generator[RawBatch, None, None]:
+def read_collection(vault: Vault, collection: DumpedCollection) -> Generator[RawBatch]:
     """Yield the documents of a collection."""
     if collection.objects:
         with vault.stream(collection.objects) as stream:
             yield from layout.split_batches(stream)
 
 
-def verify_collection(vault: Vault, backup: Backup, collection: DumpedCollection) -> Generator[RawBatch, None, None]:
+def verify_collection(vault: Vault, backup: Backup, collection: DumpedCollection) -> Generator[RawBatch]:
     """Yield a dumped collection's documents, then raise FingerprintMismatch if their count or checksum is wrong."""
     count = 0
     total = 0

@@ -5,8 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue

@@ -48,7 +48,7 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
         times = list(end_times)
         try:
             times += archived_until(catalogue, logs[name])
-        except (KeyMissing, CorruptCopy):  # unreadable oplog must not block the other timelines
+        except KeyMissing, CorruptCopy:  # unreadable oplog must not block the other timelines
             archive_end = max(OplogPosition.parse(span.ends) for span in logs[name])
             times.append(datetime.fromtimestamp(archive_end.seconds, UTC))
         if not times:

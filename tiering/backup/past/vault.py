@@ -13,8 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup.catalogue import REMOVED, Catalogue
 from tiering.backup.past.merges import read_merged_parts

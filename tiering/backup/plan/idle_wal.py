@@ -95,7 +95,7 @@ def classify_wal(data: bytes, begins: int, since: int, writers: IdleWriters) -> 
                     heartbeat_xids.add(xid)
                 elif file[0] in writers.databases:
                     idle_xids.add(xid)
-    except (ValueError, IndexError, OverflowError, struct.error):
+    except ValueError, IndexError, OverflowError, struct.error:
         return WalActivity(is_urgent=True)
     return WalActivity(False, heartbeat_at)
 

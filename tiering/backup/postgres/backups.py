@@ -10,10 +10,9 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import cast
+from typing import cast, override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress, no_progress

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import threading
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.take import take_postgres_backup

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import (

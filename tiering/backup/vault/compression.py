@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import struct
 from functools import lru_cache
-from typing import TypeAlias, cast
+from typing import cast
 
 import pyarrow as pa
 
 PLAIN, ZSTD, SNAPPY_ZSTD = range(3)
 SAMPLE_BYTES = 128 << 10
 
-Compressed: TypeAlias = tuple[int, bytes | memoryview]
+type Compressed = tuple[int, bytes | memoryview]
 """The compression method and the compressed bytes."""
 
 _INNER = struct.Struct("<I")

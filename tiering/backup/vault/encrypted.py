@@ -350,7 +350,7 @@ class Vault:
             offset += FRAME.size
             try:
                 block = cipher.decrypt(_nonce(number), body[offset : offset + length], header + frame + name.encode())
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 raise _corrupt_error(
                     name, f"frame {number} failed authentication, so the object was damaged or changed"
                 ) from None

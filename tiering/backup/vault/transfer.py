@@ -14,14 +14,12 @@ import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextvars import copy_context
-from typing import TypeVar
 
 from tiering.errors import StoreUnavailable, Throttled
 from tiering.stores.activity import record_store_call
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 PAUSE_SECONDS_MIN = 0.25
 PAUSE_SECONDS_MAX = 10.0
@@ -66,7 +64,7 @@ class Transfer:
         self._warned_at = -math.inf
         self._context = copy_context()
 
-    def run(self, request: Callable[[], Result], cancelled: threading.Event | None = None) -> Result:
+    def run[Result](self, request: Callable[[], Result], cancelled: threading.Event | None = None) -> Result:
         """Send a request that is safe to repeat, and repeat it for up to `outage_seconds` during an outage.
 
         Raises:

@@ -74,7 +74,7 @@ def expire_tenants(
 def _report_errors(result: TenantExpiry, subject: str) -> Iterator[None]:
     try:
         yield
-    except (errors.StoreUnavailable, errors.NoProgress):
+    except errors.StoreUnavailable, errors.NoProgress:
         raise  # each further unit would wait too
     except (errors.HeldError, errors.InDeepArchive, errors.LeaseHeld, errors.ObjectLocked) as exc:
         result.waiting[subject] = exc.cause

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, override
 
 import pyarrow.compute as pc
-from typing_extensions import override
 
 from tiering import errors
 from tiering.corrections.condition import SAMPLE_CHARACTERS_MAX, TableCondition

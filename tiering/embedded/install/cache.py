@@ -137,7 +137,7 @@ def read_manifest(prefix: Path) -> dict[str, str]:
     """Return the recorded hash of each installed file, or an empty dictionary if the manifest is missing or damaged."""
     try:
         return dict(json.loads((prefix / MANIFEST).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

@@ -11,11 +11,10 @@ import itertools
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from bson import Timestamp
 from pymongo.errors import PyMongoError
-from typing_extensions import override
 
 from tiering.embedded.mongo import Client, EmbeddedMongo, is_outside_set, read_config, voter_with_host
 from tiering.embedded.regions.link import RegionLink

@@ -6,7 +6,7 @@ other at their announced addresses, so Redis traffic bypasses the proxy that sim
 
 from __future__ import annotations
 
-from typing_extensions import override
+from typing import override
 
 from tiering.embedded.redis_cluster import MASTERS, RedisCluster
 from tiering.embedded.state import StackState

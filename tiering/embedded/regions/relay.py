@@ -60,7 +60,7 @@ class PortRelay:
             if is_remote:
                 await self._connected.wait()
             target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._targets[port])
-        except (OSError, EOFError):
+        except OSError, EOFError:
             writer.close()
             return
         target_writer.write(handshake)

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.redis_cluster import RedisCluster

@@ -11,12 +11,11 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import psycopg2
 from psycopg2 import sql
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port

@@ -58,7 +58,7 @@ def find_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: Ment
             return
         try:
             yield from traces
-        except (pa.ArrowException, errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error):
+        except pa.ArrowException, errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error:
             yield from ((person, f"damaged {kind}, which cannot be scanned") for person in finder.people)
 
 
@@ -115,7 +115,7 @@ def _may_have_name(file: IO[bytes], chunk: pq.ColumnChunkMetaData, finder: Menti
             file.seek(page.offset)
             if finder.has_any_name(pa.decompress(file.read(page.stored_bytes), page.plain_bytes, "zstd")):
                 return True
-    except (errors.CorruptCopy, OSError):  # damage, or a page format that only Arrow reads
+    except errors.CorruptCopy, OSError:  # damage, or a page format that only Arrow reads
         return True
     return False
 

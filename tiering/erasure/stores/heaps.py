@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -103,10 +103,6 @@ class _ListedTable(Protocol):
     def heap(self) -> Heap: ...
 
 
-Table = TypeVar("Table", bound=_ListedTable)
-Result = TypeVar("Result")
-
-
 def describe_heap(connection: Connection, table: str) -> Heap | None:
     """Read the size and other physical properties of `schema.table`, or return None if the table does not exist."""
     statement = f"""SELECT {HEAP_COLUMNS} FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -143,7 +139,7 @@ def read_heap(database: Postgres, heap: Heap) -> Iterator[Connection]:
         yield connection
 
 
-def visit_tables(
+def visit_tables[Table: _ListedTable, Result](
     database: Postgres, list_tables: Callable[[Connection], Sequence[Table]], visit: Callable[[Table], Result]
 ) -> list[tuple[Table, Result]]:
     """Call `visit` on each listed table, and return (table, result) pairs.

@@ -22,7 +22,7 @@ READ_BYTES = 1 << 20
 Progress = Callable[[int], None]
 """A progress callback. It receives the number of rows that were read since the last call."""
 
-Chunks = Generator[bytes, None, None]
+Chunks = Generator[bytes]
 
 
 def ignore_progress(_rows: int) -> None:

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, time, timedelta
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -29,8 +29,6 @@ from tiering.ingest.files.plan.zones import LOCAL_BY_DEFAULT, UTC_NAMES, parse_z
 from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.scaling import with_units
 from tiering.ingest.files.sheet import Batch, Sheet
-
-Evidence = TypeVar("Evidence", dates.DateOrderEvidence, numbers.DecimalEvidence)
 
 
 def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notation: values.Notation) -> TableReader:
@@ -79,7 +77,7 @@ def _map_parse_errors(reader: TableReader, prefix: str, remedy: str = "") -> Ite
         raise errors.SchemaMismatch("load", reader.sheet.name, f"{prefix}{exc}", hint) from None
 
 
-def _collect_evidence(
+def _collect_evidence[Evidence: (dates.DateOrderEvidence, numbers.DecimalEvidence)](
     evidence: Evidence, reader: TableReader, inputs: Sequence[ColumnInput], batches: Iterable[Batch]
 ) -> Evidence:
     for _, batch in batches:

@@ -66,9 +66,10 @@ class _Scales:
             field.column: field.factor for field in reader.matched.inputs if field.factor
         }
         names = reader.read_names(lines, batch, values.ParseProblems())[0]
-        markets, symbols, lengths = (
+        distinct: list[list[Any]] = [
             names[n].drop_null().unique().to_pylist() if n in names else [] for n in ("market", "symbol", "timeframe")
-        )
+        ]
+        markets, symbols, lengths = distinct
         self._symbols = symbols
         self._are_daily = all(timeframes.seconds_of(length) == timeframes.DAY for length in lengths)
         self._is_chinese = markets == ["CN"]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
-from typing import Any, TypeAlias
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -45,7 +45,7 @@ from tiering.policy.spans import EPOCH
 from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
 
-Mask: TypeAlias = pa.BooleanArray | None
+type Mask = pa.BooleanArray | None
 """A boolean mask that selects rows of a batch. A null entry counts as false, and None selects no rows."""
 
 _VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": pc.greater}
@@ -308,7 +308,7 @@ def _sample_rows(
 def _format_scalar(scalar: pa.Scalar) -> str | None:
     try:
         value = scalar.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return "out of range"  # a time beyond the year 9999
     if isinstance(value, bytes):
         value = f"\\x{value[:SAMPLE_VALUE_MAX].hex()}"

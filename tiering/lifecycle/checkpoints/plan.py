@@ -370,7 +370,7 @@ def _parse_number(value: Any) -> float:
     _require_compilable(type(value) in (int, float, str))
     try:
         number = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _NotCompiled from None
     _require_compilable(not math.isnan(number))
     return number
@@ -388,7 +388,7 @@ def _parse_time(value: object) -> datetime:
     try:
         at = datetime.fromisoformat(str(value))
         return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _NotCompiled from None
 
 

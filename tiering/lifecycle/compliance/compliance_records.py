@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import TypeAdapter
 
@@ -47,7 +47,6 @@ _KEY = re.compile(rf"{COMPLIANCE_PREFIX}([a-z]+/[0-9a-f]{{32}})(\.[0-9a-f]+)?")
 _INSTALLATION = re.compile(rb'{"installation_id":"([0-9a-f-]+)"')
 
 Record = HoldChange | ErasureRequest | ErasureCertificate | ErasedObjects
-AnyRecord = TypeVar("AnyRecord", HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)
 _ADAPTERS: dict[str, TypeAdapter[Any]] = {
     record_type.KIND: TypeAdapter(record_type) for record_type in get_args(Record)
 }
@@ -157,7 +156,9 @@ def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> li
     return _report_problems(locations, problems)
 
 
-def read_compliance_records(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
+def read_compliance_records[AnyRecord: (HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)](
+    stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False
+) -> list[AnyRecord]:
     """Read all legal hold or erasure records of the type `form`, from every reachable location.
 
     Pass `is_synchronized` after calling `synchronize`, to read only the metadata database.
@@ -171,7 +172,9 @@ def read_compliance_records(stores: Stores, form: type[AnyRecord], *, is_synchro
     return _decode_records(form, bodies)
 
 
-def read_backed_up(objects: ObjectStore, keys: Keyring, record_type: type[AnyRecord]) -> list[AnyRecord]:
+def read_backed_up[AnyRecord: (HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)](
+    objects: ObjectStore, keys: Keyring, record_type: type[AnyRecord]
+) -> list[AnyRecord]:
     """Read legal hold or erasure records from the backup location only. Raise an error if it cannot be listed."""
     location = _RecordLocation("the backup location", objects, keys)
     location.scan(record_type.KIND)
@@ -313,7 +316,9 @@ def _encode_record(record: Record, installation_id: str) -> tuple[str, bytes]:
     return _record_name(record.KIND, body), body
 
 
-def _decode_records(record_type: type[AnyRecord], bodies: Mapping[str, bytes]) -> list[AnyRecord]:
+def _decode_records[AnyRecord: (HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)](
+    record_type: type[AnyRecord], bodies: Mapping[str, bytes]
+) -> list[AnyRecord]:
     records = []
     for name in sorted(bodies):
         try:

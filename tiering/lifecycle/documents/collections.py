@@ -74,7 +74,7 @@ def movable_documents_of(context: MoveContext) -> DatasetCollection:
     return movable_documents(context.stores, context.dataset)
 
 
-def read_first_copy(context: MoveContext) -> Generator[RawBatch, None, None]:
+def read_first_copy(context: MoveContext) -> Generator[RawBatch]:
     """Read the hot documents for the first move of a time range.
 
     Raises:

@@ -87,7 +87,7 @@ def _read_mark(objects: Bucket, anchor: ChainAnchor) -> Mark | None:
     try:
         document = parse_json(fetch_bytes(objects, anchor.key, _BYTES_MAX), "read", anchor.key)
         return Mark(int(document["mark"]), str(document["token"]))
-    except (errors.NotFound, errors.CorruptCopy, KeyError, TypeError, ValueError):
+    except errors.NotFound, errors.CorruptCopy, KeyError, TypeError, ValueError:
         return None
 
 

@@ -235,9 +235,7 @@ def _object_lock_end(context: MoveContext) -> datetime | None:
     return until
 
 
-def read_rows(
-    context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
-) -> Generator[pa.RecordBatch, None, None]:
+def read_rows(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Generator[pa.RecordBatch]:
     """Read the rows of a PostgreSQL table or of compressed warm data as Arrow batches, in parallel where possible."""
     stores = context.stores
     read = partial(pgcopy.read_parallel, stores.warm, relation, columns, str(context.unit), scratch=stores.scratch_dir)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing.pool import ThreadPool
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tiering.errors import SettingsError, StoreUnavailable, TieringError, Unsupported
 from tiering.lifecycle.integrity import marks
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 FOLLOW_SECONDS = 30
 """The longest that an operation waits for a catalog to refresh one table."""
@@ -164,7 +163,7 @@ def _refresh_in_time(stores: Stores, catalog_name: str, namespace: str, table: s
     return _change_table(stores, catalog_name, register, table)
 
 
-def _call_in_time(operation: str, subject: str, call: Callable[[], Result]) -> Result:
+def _call_in_time[Result](operation: str, subject: str, call: Callable[[], Result]) -> Result:
     """Call a function that uses an external catalog, giving up after `FOLLOW_SECONDS`.
 
     Most catalog clients have no timeout, so a request that hangs is abandoned in a daemon thread.
@@ -181,7 +180,7 @@ def _call_in_time(operation: str, subject: str, call: Callable[[], Result]) -> R
             ) from None
 
 
-def _change_table(stores: Stores, catalog_name: str, change: Callable[[str], Result], table: str) -> Result:
+def _change_table[Result](stores: Stores, catalog_name: str, change: Callable[[str], Result], table: str) -> Result:
     """Apply a change to a table's entry in an external catalog, while holding that catalog's lock.
 
     Most catalogs can replace an entry only by dropping and recreating it, so without the lock the older of two

@@ -23,7 +23,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, S
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cache, partial
-from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -63,8 +62,6 @@ from tiering.stores.postgres.conversion import ConvertedValue, RowConverter
 from tiering.stores.postgres.rows.children import hot_columns
 
 log = logging.getLogger(__name__)
-
-Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,7 +391,7 @@ def _retype_columns(
     return list(by_id.values()), new_ids
 
 
-def _renumber(values: Mapping[int, Value], new_ids: Mapping[int, int]) -> dict[int, Value]:
+def _renumber[Value](values: Mapping[int, Value], new_ids: Mapping[int, int]) -> dict[int, Value]:
     return {new_ids.get(field_id, field_id): value for field_id, value in values.items()}
 
 

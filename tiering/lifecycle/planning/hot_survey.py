@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import TypeVar
 
 from psycopg2.extensions import connection as Connection
 
@@ -32,7 +31,6 @@ from tiering.stores.postgres.catalog_cache import cache_catalog
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX, estimate_newest, find_large_table, read_row_counters
 
-T = TypeVar("T")
 HotSurvey = tuple[list[Residence], list[tuple[Unit, int]], datetime | None]
 
 PARTITIONS_AT_ONCE = 1000
@@ -175,7 +173,7 @@ def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Par
     return sorted(residences, key=lambda residence: residence.unit.begin)
 
 
-def query_existing_tables(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
+def query_existing_tables[T](stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
     """Run a query on some hot partitions, and retry without any that another process has moved since they were listed.
 
     The caller finds the moved partitions later, in Tiering's metadata. Using one snapshot would not help, because

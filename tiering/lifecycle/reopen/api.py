@@ -42,7 +42,7 @@ def remove_reopened_versions(stores: Stores, dataset: Dataset, now: datetime, ow
             state = _describe_state(reopening, unit, reopening.hash_waiting_keys(unit))
             if state == old_states.get(unit.name) or reopening.search_and_remove(unit):
                 states[unit.name] = state
-        except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable):
+        except errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable:
             raise
         except MoveUnderWay:
             continue  # the next run searches the time range

@@ -61,6 +61,6 @@ def _read_copy(objects: Bucket, key: str) -> list[Version] | None:
     try:
         document = parse_json(fetch_bytes(objects, key, _BYTES_MAX), "read", key)
         return [Version.from_json(version) for version in document["versions"]]
-    except (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, KeyError, TypeError, ValueError):
+    except errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, KeyError, TypeError, ValueError:
         log.warning("%s cannot be read, so a part of the history of the moved rows is unknown.", key)
         return None

@@ -94,7 +94,7 @@ def _sweep_stores(
     def try_job(job: Job) -> None:
         try:
             results.extend(job())
-        except (NotOwner, NotReconciled):
+        except NotOwner, NotReconciled:
             raise
         except TieringError as exc:
             # A missing file, or a table that a reader or a view blocks, must not stop the other jobs.

@@ -41,7 +41,7 @@ def suspect_source(require_unchanged: Callable[[], object]) -> Iterator[None]:
     """Call `require_unchanged` if the block fails, because a migration or a write may be the cause of the failure."""
     try:
         yield
-    except (errors.PermanentError, errors.VerificationError):
+    except errors.PermanentError, errors.VerificationError:
         require_unchanged()
         raise
 

@@ -17,7 +17,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from typing import TypeVar
 
 import pyarrow as pa
 from psycopg2 import sql
@@ -48,7 +47,6 @@ INDEXED_AFTERWARDS_BYTES_MAX = 256 << 20
 PIECES_PER_ATTEMPT = 10
 LOCK_ATTEMPTS_MAX = 30
 
-Result = TypeVar("Result")
 Insert = Callable[[Connection, sql.Composable], int]
 """Inserts the rows of a relation, which is a table or a subquery with an alias, and returns their number."""
 
@@ -122,7 +120,7 @@ class Stage:
             self.create(dataset)
             try:
                 yield self
-            except (errors.NotFound, errors.SchemaMismatch, errors.FingerprintMismatch):
+            except errors.NotFound, errors.SchemaMismatch, errors.FingerprintMismatch:
                 # A concurrent change of the source also causes these errors. Report that instead, because a retry
                 # helps.
                 self.require_current()
@@ -249,7 +247,7 @@ class Stage:
             total += part
         return total
 
-    def retry_locks(self, run: Callable[[], Result]) -> Result:
+    def retry_locks[Result](self, run: Callable[[], Result]) -> Result:
         """Call `run`, a transaction that needs exclusive locks, and retry it if the locks are not granted.
 
         The more has been written to the staging table, the more attempts are made, because giving up would waste that

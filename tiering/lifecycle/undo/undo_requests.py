@@ -216,7 +216,7 @@ def _undo_move(
 ) -> UndoableMove:
     try:
         result = return_unit(stores, dataset, move.begin, now, actor, reason, latest_id=move.move_id)
-    except (errors.NotReconciled, errors.NotOwner):
+    except errors.NotReconciled, errors.NotOwner:
         raise
     except errors.TieringError as exc:
         return replace(move, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")

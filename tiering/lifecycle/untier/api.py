@@ -310,7 +310,7 @@ def untier_units(
                 retry_while_moving(_cancel_open_move, stores, dataset, unit, now, actor)
                 retry_while_moving(_recall_unit, stores, dataset, unit, now, actor)
                 handovers = _effects_of(dataset).hand_over_rows(stores, dataset, unit, now, actor)
-        except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
+        except errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull:
             raise
         except DocumentsWithheld as exc:
             handovers = {dataset.name: Handover(str(exc), withheld_count=exc.withheld_count)}

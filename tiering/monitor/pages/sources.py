@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Generic, TypeVar
 
 from tiering import errors
 from tiering.context import load_policies
@@ -33,14 +32,12 @@ from tiering.stores.ledger.statistics import last_runs
 from tiering.stores.ledger.validations import ResultRecord
 from tiering.stores.opening import Stores
 
-T = TypeVar("T")
-
 KEEP_SECONDS = 30.0
 """How long the data collected for a web page is reused. Older data is never shown."""
 
 
 @dataclass(frozen=True, slots=True)
-class CollectedValue(Generic[T]):
+class CollectedValue[T]:
     """The outcome of collecting data for a web page: either a `value` or an `error`.
 
     Both are None if no result is available yet. `at` is when the collection began, and `seconds` is how long it took.
@@ -53,7 +50,7 @@ class CollectedValue(Generic[T]):
     seconds: float = 0.0
 
 
-class CachedCollection(Generic[T]):
+class CachedCollection[T]:
     """Caches the result of a slow function, and refreshes it in a background thread, one refresh at a time."""
 
     def __init__(self, collect: Callable[[datetime], T], is_reused: bool = True) -> None:

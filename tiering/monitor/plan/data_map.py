@@ -182,7 +182,7 @@ class DatasetMap:
         lengths = self.gaps[:, 1] - self.gaps[:, 0]
         usual_gap = np.sort(lengths)[-GAPS_MAX - 1] if len(lengths) > GAPS_MAX else 0
         return [
-            *map(piece, (_KINDS[tier].value for tier in self._tiers[run_starts]), edges, edges[1:]),
+            *map(piece, (_KINDS[tier].value for tier in self._tiers[run_starts]), edges, edges[1:], strict=False),
             *(piece("gap", *gap) for gap in self.gaps[lengths > usual_gap]),
             *(piece("hold", *run) for run in self._contiguous_ranges(self.is_held)),
             *(piece("quarantined", *run) for run in self._contiguous_ranges(self.is_quarantined)),

@@ -20,7 +20,7 @@ def python_values(column: pa.ChunkedArray) -> list[Any]:
     """Return a column's values. A date or time outside Python's years 1 to 9999 becomes text."""
     try:
         return list(column.to_pylist())
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return [_python_value(scalar) for scalar in column]
 
 
@@ -30,7 +30,7 @@ def _python_value(scalar: pa.Scalar) -> Any:
     kind = scalar.type
     try:
         return scalar.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         if pa.types.is_struct(kind):
             return {name: _python_value(member) for name, member in scalar.items()}
         if pa.types.is_nested(kind):

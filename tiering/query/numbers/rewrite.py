@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-
-from typing_extensions import override
+from typing import override
 
 from tiering.query.numbers.constants import IdConstants, classify_constants, is_number_text, stored_text
 from tiering.query.plan import nodes

@@ -60,7 +60,7 @@ def find_result_schema(
             if pa.types.is_date(array.type) or pa.types.is_timestamp(array.type):
                 try:
                     pc.min_max(array.cast(pa.timestamp("us")) if pa.types.is_timestamp(array.type) else array).as_py()
-                except (OverflowError, ValueError):
+                except OverflowError, ValueError:
                     return None
             elif _is_text(array.type) and column.type_oid in (_NUMERIC, *_TYPES):
                 sample.update(_find_deciding_texts(array, column.type_oid))

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup import Catalogue, ListedBackup, parse_start_time
 from tiering.backup.plan import ArchivedClusters

@@ -85,7 +85,7 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
     """
     try:
         with open_lake_file(run.stores, as_record(lake_object)) as file:
-            sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[call-overload]
             # The ledger has no hash for an unknown object, so the part of the hash in its key is the only reference.
             if not key_matches_hash(run.stores.key(lake_object.location), sha256):
                 raise errors.CorruptCopy(

@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.errors import HeldError, StoreUnavailable, TieringError, Unsupported
 from tiering.process.waiting import wait_while

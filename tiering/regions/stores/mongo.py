@@ -73,7 +73,7 @@ class ReplicaSetMember:
         """Run an admin command. The error code `unless` is ignored."""
         with map_errors(name, f"{self.server.name} at {self.hello.get('me')}"):
             try:
-                return self.server.client.admin.command(name, value, **options)
+                return dict(self.server.client.admin.command(name, value, **options))
             except OperationFailure as exc:
                 if exc.code != unless:
                     raise

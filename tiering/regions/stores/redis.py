@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import time
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, override
 
 from pydantic import SecretStr
 from redis.exceptions import ResponseError
-from typing_extensions import override
 
 from tiering import errors
 from tiering.model.regions import Role

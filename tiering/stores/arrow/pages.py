@@ -129,7 +129,7 @@ def _read_page_header(file: IO[bytes], offset: int, subject: str) -> tuple[dict[
         except IndexError:
             if len(data) < size:
                 break
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             break
     raise CorruptCopy(
         "read parquet", subject, f"the file has no valid page header at byte {offset:,}", DAMAGED_FILE_HINT

@@ -13,14 +13,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from tiering.errors import CorruptCopy
 from tiering.stores.hints import DAMAGED_DATA_HINT, FAULT_HINT
 
-Element: TypeAlias = bytes
+type Element = bytes
 """One value: its type byte followed by the BSON value."""
-Fields: TypeAlias = dict[bytes, Element]
+type Fields = dict[bytes, Element]
 """A document's fields in order, with UTF-8 names."""
 
 DOUBLE = 1
@@ -57,7 +56,7 @@ def split_fields(document: bytes) -> Fields:
             last = first + _value_size(document, kind, first)
             fields[document[offset + 1 : name_end]] = document[offset : offset + 1] + document[first:last]
             offset = last
-    except (ValueError, KeyError, struct.error, IndexError):
+    except ValueError, KeyError, struct.error, IndexError:
         raise _malformed_error(document) from None
     if offset != end or document[end] or _INT.unpack_from(document)[0] != len(document):
         raise _malformed_error(document)

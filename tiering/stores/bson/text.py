@@ -54,7 +54,7 @@ def canonical_text(element: bytes) -> str | None:
     """Format a value as canonical extended JSON, or a Decimal128 as its digits; None if it is not valid Unicode."""
     try:
         value = _decode_element(element, _CODEC)
-    except (BSONError, UnicodeError, ValueError):
+    except BSONError, UnicodeError, ValueError:
         return None
     return str(value) if isinstance(value, Decimal128) else json_util.dumps(value, json_options=_CANONICAL)
 
@@ -66,7 +66,7 @@ def relaxed_text(element: bytes) -> str:
     """
     try:
         return str(json_util.dumps(_decode_element(element, _LENIENT), json_options=_RELAXED))
-    except (BSONError, UnicodeError, ValueError):
+    except BSONError, UnicodeError, ValueError:
         return f'{_RAW_BSON_PREFIX}{element.hex()}"}}'
 
 

@@ -125,7 +125,7 @@ class ExternalCatalog:
         """
         try:
             entry = self._catalog.load_table((self._namespace, table))
-        except (NoSuchTableError, NoSuchNamespaceError):
+        except NoSuchTableError, NoSuchNamespaceError:
             return None
         except FileNotFoundError as exc:
             # The sweep may have deleted the metadata that a stale entry points to. The path in the message then shows

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from psycopg2.extensions import connection as Connection
 from psycopg2.extras import Json
@@ -16,7 +16,6 @@ from pydantic import TypeAdapter
 
 from tiering.stores.postgres.connection import execute, fetch_value
 
-Record = TypeVar("Record")
 _adapter_of: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
 
 
@@ -33,7 +32,9 @@ def put_adopted_value(connection: Connection, platform: str, name: str, value: A
     execute(connection, statement, (platform, name, Json(value)))
 
 
-def read_adopted_record(connection: Connection, platform: str, name: str, record_class: type[Record]) -> Record | None:
+def read_adopted_record[Record](
+    connection: Connection, platform: str, name: str, record_class: type[Record]
+) -> Record | None:
     """Return the stored value as an instance of the dataclass `record_class`, or None if there is none."""
     value = read_adopted_value(connection, platform, name)
     return _adapter_of(record_class).validate_python(value) if value else None

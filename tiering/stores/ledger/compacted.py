@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass
 from datetime import datetime, timedelta
+from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
@@ -42,7 +43,8 @@ def list_compacted(connection: Connection, dataset: str) -> list[CompactedFile]:
            WHERE dataset = %s ORDER BY begin_at""",
         (dataset,),
     )
-    return [CompactedFile(*(*row, tuple(parts))) for *row, parts in rows]
+    typed_rows: list[tuple[Any, ...]] = [(*row, tuple(parts)) for *row, parts in rows]
+    return [CompactedFile(*row) for row in typed_rows]
 
 
 def was_compacted_within(connection: Connection, dataset: str, period: timedelta) -> bool:

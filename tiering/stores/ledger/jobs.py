@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, fields
 from datetime import UTC, datetime
+from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
@@ -22,7 +23,9 @@ def read_job_records(connection: Connection) -> dict[str, JobRecord]:
     for name, text in list_notes(connection, _PREFIX).items():
         saved = json.loads(text)
         values = {field.name: saved[field.name] for field in fields(JobRecord) if saved.get(field.name)}
-        times = {key: datetime.fromisoformat(value) for key, value in values.items() if key.endswith("_at")}
+        times: dict[str, Any] = {
+            key: datetime.fromisoformat(value) for key, value in values.items() if key.endswith("_at")
+        }
         records[name] = JobRecord(**values | times)
     return records
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -86,7 +87,8 @@ def list_objects(
             ORDER BY bucket, object_key LIMIT %(limit)s""",
         {"limit": limit, "dataset": dataset, "begin": begin, "bucket": bucket, "prefix": prefix, "state": state},
     )
-    return [ObjectRecord(*(*row[:8], RestoreState(row[8]), *row[9:])) for row in rows]
+    typed_rows: list[tuple[Any, ...]] = [(*row[:8], RestoreState(row[8]), *row[9:]) for row in rows]
+    return [ObjectRecord(*row) for row in typed_rows]
 
 
 def put_objects(connection: Connection, records: Sequence[ObjectRecord]) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, StrEnum, auto
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.model.buckets import is_object_url
@@ -71,10 +71,8 @@ _CAUSES = {
     MoveKind.REOPEN: Cause.REOPEN,
 }
 
-Record = TypeVar("Record", bound=DetailsRecord)
 
-
-class _DetailsView(Generic[Record]):
+class _DetailsView[Record: DetailsRecord]:
     """An attribute of `MoveRecord` that parses one record from the move's JSON details when it is read."""
 
     def __init__(self, record_class: type[Record]) -> None:

@@ -9,11 +9,11 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator
+from typing import override
 
 import psycopg2.errors
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION

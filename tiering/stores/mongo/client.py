@@ -113,7 +113,7 @@ class LazyClient:
         watchers = [CommandWatcher()] if self._is_watched else []
         try:
             client = MongoClient[dict[str, Any]](url, connect=False, event_listeners=watchers, **self._options)
-        except (PyMongoError, ValueError):
+        except PyMongoError, ValueError:
             raise bad_url_error(self._name) from None
         self._seeds = known_members(client)
         for watcher in watchers:

@@ -14,13 +14,12 @@ import stat
 import threading
 import weakref
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 import pymongo
 from pymongo import MongoClient, ReadPreference, monitoring
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
-from typing_extensions import override
 
 from tiering.stores import stalls
 from tiering.stores.activity import find_thread_activities

@@ -240,7 +240,8 @@ class ConditionalRemoval:
 
 def iter_raw_batches(cursor: Any) -> Iterator[bytes]:
     """Iterate over a raw cursor's batches as bytes; pymongo's annotations call them documents."""
-    return iter(cursor)
+    batches: Iterator[bytes] = iter(cursor)
+    return batches
 
 
 def ids_filter(keys: Sequence[bytes], operator: str = "$in") -> RawBSONDocument:

@@ -19,10 +19,9 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from importlib.util import find_spec
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, NoReturn, Self, cast
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, NoReturn, Self, cast, override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.config.azure import CONNECTION_STRING, AzureLogin, parse_connection_string

@@ -11,11 +11,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
-from typing import Any
+from typing import Any, override
 from urllib.parse import urlencode
 
 from botocore.exceptions import ClientError, IncompleteReadError
-from typing_extensions import override
 
 from tiering.errors import AlreadyExists, CommitConflict, ObjectLocked
 from tiering.stores.hints import RETRY_HINT

@@ -20,9 +20,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, BinaryIO, ClassVar, Self
-
-from typing_extensions import override
+from typing import IO, BinaryIO, ClassVar, Self, override
 
 from tiering import errors
 from tiering.process.files import sync_directory
@@ -235,7 +233,7 @@ class ObjectDirectory(ObjectStore):
                     for entry in entries
                     if folder or not self._is_reserved(entry.name)
                 ]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         for key in sorted(key for key in keys if key.startswith(prefix)):
             if key.endswith("/"):

@@ -22,9 +22,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import IO, Self
-
-from typing_extensions import override
+from typing import IO, Self, override
 
 from tiering import errors
 from tiering.model.buckets import S3Endpoint, location_url
@@ -121,7 +119,7 @@ class LakeDirectory(ObjectDirectory, PlainBucket):
                 return LakeMove(
                     record["target"], record["endpoint"], MovePhase(record["phase"]), record.get("token", "")
                 )
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
             except (ValueError, KeyError, TypeError) as exc:
                 cause = "this record of a move of the lake is malformed"

@@ -32,7 +32,7 @@ def parse_time(text: Any) -> datetime:
     """Parse a timestamp from a listing or header, falling back to botocore's slow general parser."""
     try:
         return parsedate_to_datetime(text) if text.endswith(" GMT") else datetime.fromisoformat(text)
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         from botocore.utils import parse_timestamp  # deferred, like connection.py
 
         return cast(datetime, parse_timestamp(text))

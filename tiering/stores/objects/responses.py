@@ -7,9 +7,7 @@ meaning, so such a response would describe an object without its storage class, 
 from __future__ import annotations
 
 from http.client import HTTPResponse, RemoteDisconnected
-from typing import IO, Any
-
-from typing_extensions import override
+from typing import IO, Any, override
 
 
 class _CompleteLines:

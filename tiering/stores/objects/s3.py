@@ -17,9 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import IO, Any, BinaryIO, cast
-
-from typing_extensions import override
+from typing import IO, Any, BinaryIO, cast, override
 
 from tiering.errors import (
     AlreadyExists,
@@ -462,7 +460,7 @@ class S3Objects(ClassedBucket):
         try:
             with map_errors("abort upload", self.location(key)):
                 self._client.abort_multipart_upload(Bucket=self.bucket, Key=key, UploadId=upload)
-        except (NotFound, StoreUnavailable):
+        except NotFound, StoreUnavailable:
             return
 
     def _fill(self, key: str, view: memoryview, begin: int) -> None:

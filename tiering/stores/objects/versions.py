@@ -10,10 +10,9 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, override
 
 from botocore.exceptions import ClientError
-from typing_extensions import override
 
 from tiering.errors import AccessDenied, NotFound, ObjectLocked, Unsupported
 from tiering.model.buckets import IF_NONE_MATCH, REFERENCE

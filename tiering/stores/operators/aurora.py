@@ -11,9 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering import errors
 from tiering.model.operators import OperatorName, parse_operator

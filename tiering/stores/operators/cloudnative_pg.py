@@ -9,9 +9,7 @@ Source: docs/src/replica_cluster.md and api/v1/cluster_types.go of https://githu
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering import errors
 from tiering.model.operators import OperatorName

@@ -9,9 +9,7 @@ Source: the API reference of Amazon ElastiCache.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering import errors
 from tiering.model.operators import OperatorName

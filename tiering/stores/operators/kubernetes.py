@@ -99,5 +99,5 @@ class CustomResource:
 def _error_message(refusal: Any) -> str:
     try:
         return str(json.loads(refusal.body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return str(refusal.reason)

@@ -9,9 +9,7 @@ Source: api/rediscluster/v1beta2 of https://github.com/OT-CONTAINER-KIT/redis-op
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering.model.operators import OperatorName
 from tiering.stores.operators.kubernetes import CustomResource

@@ -6,11 +6,10 @@ Direct changes would not last: Patroni undoes promotions that it did not perform
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 import httpx
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.config.proxies import exempt_own_servers

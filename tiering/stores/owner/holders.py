@@ -124,7 +124,7 @@ class BucketClaims:
         try:
             with _lock_claims(self.objects):
                 self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-        except (errors.AlreadyExists, errors.CommitConflict):
+        except errors.AlreadyExists, errors.CommitConflict:
             return False
         return True
 

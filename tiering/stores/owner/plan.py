@@ -131,10 +131,11 @@ class OwnerClaim:
         try:
             document = loads(text)
             database = {key.name: document["database"][key.name] for key in fields(DatabaseIdentity)}
-            identity = DatabaseIdentity(**database | {"addresses": tuple(database["addresses"])})
+            database["addresses"] = tuple(database["addresses"])
+            identity = DatabaseIdentity(**database)
             values = {key.name: document[key.name] for key in fields(cls)}
-            typed_values = {"epoch": int(values["epoch"]), "database": identity, "locations": dict(values["locations"])}
-            return cls(**values | typed_values)
+            values.update(epoch=int(values["epoch"]), database=identity, locations=dict(values["locations"]))
+            return cls(**values)
         except (ValueError, TypeError, KeyError, RecursionError) as exc:
             hint = (
                 "Remove the damaged record. Tiering writes it again when it runs with the database that owns the "

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import TypeVar
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -17,14 +16,13 @@ from tiering.stores.progress import Progress
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
-ReadBucket = Callable[[Connection, sql.Composable, Sequence[str]], Result]
+type ReadBucket[Result] = Callable[[Connection, sql.Composable, Sequence[str]], Result]
 
 PIECES_PER_BUCKET = 8
 _BUCKETS = "pg_temp.tiering_buckets"
 
 
-def map_buckets(
+def map_buckets[Result](
     split: SplitRelation, grouped: Sequence[str], kept: Sequence[str], read: ReadBucket[Result]
 ) -> list[Result]:
     """Split a relation into parts, call `read` on each part, and return the results.
@@ -43,7 +41,7 @@ def map_buckets(
         return [read(connection, split.relation, ())]
 
 
-def _map_copied_buckets(
+def _map_copied_buckets[Result](
     split: SplitRelation, grouped: Sequence[str], names: Sequence[str], read: ReadBucket[Result]
 ) -> list[Result]:
     operation = "find duplicates in"

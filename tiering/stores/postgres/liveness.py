@@ -14,14 +14,13 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, override
 from weakref import WeakSet
 
 import psycopg2
 from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE, TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS
 from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import cursor as Cursor
-from typing_extensions import override
 
 from tiering.stores.fence import WriteFence
 from tiering.stores.postgres.server_watchdog import ServerWatchdog

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -23,8 +23,6 @@ from tiering.stores.hints import RETRY_HINT
 from tiering.stores.pipe import map_in_background
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, identifier
 from tiering.stores.progress import Progress
-
-Result = TypeVar("Result")
 
 PIECE_BYTES = 32 << 20
 """How many bytes of a table are read per transaction, which takes about a second.
@@ -152,7 +150,7 @@ class SplitRelation:
         with self.database.transaction(operation, self.subject, read_only=True) as connection, self.reading(connection):
             yield connection
 
-    def map(
+    def map[Result](
         self,
         operation: str,
         read: Callable[[Connection, sql.Composable], Result],

@@ -9,18 +9,16 @@ Replication connections do not load these libraries, so they continue.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg2
-
-Opened = TypeVar("Opened")
 
 PARAMETER = "session_preload_libraries"
 REFUSAL = "this server is fenced, see tiering regions"
 """The name of the missing library, which clients see in their error message. It is stored, and must not change."""
 
 
-def open_past_fence(connect: Callable[[Mapping[str, Any]], Opened], parameters: Mapping[str, Any]) -> Opened:
+def open_past_fence[Opened](connect: Callable[[Mapping[str, Any]], Opened], parameters: Mapping[str, Any]) -> Opened:
     """Call `connect` with the connection parameters, and again with a startup option if the fence refuses the login."""
     try:
         return connect(parameters)

@@ -17,13 +17,12 @@ import weakref
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, override
 
 import psycopg2
 from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.errors import SettingsError, StoreUnavailable
 from tiering.stores import stalls
@@ -66,7 +65,6 @@ terminate.
 
 _lock = threading.Lock()
 _watched: weakref.WeakKeyDictionary[Connection, _WatchedSession] = weakref.WeakKeyDictionary()
-AnyConnection = TypeVar("AnyConnection", bound=Connection)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +165,9 @@ class _WatchedSession(stalls.WatchedRequest):
         _end_sessions(sessions)
 
 
-def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
+def track_session[AnyConnection: Connection](
+    connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None
+) -> AnyConnection:
     """Watch a connection for stalled statements, register it with the current flow run, and return it.
 
     If this thread has no current flow run, the connection is registered with `owner`.
@@ -289,7 +289,7 @@ def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[Reac
         options = {"host": server.host, "port": server.port, "connect_timeout": ANSWER_SECONDS}
         try:
             dsn = parse_url(server.url, str(server)) | options | {"application_name": "tiering watchdog"}
-            if "," in dsn.get("hostaddr", ""):  # one address for each of the URL's hosts
+            if "," in str(dsn.get("hostaddr", "")):  # one address for each of the URL's hosts
                 del dsn["hostaddr"]
             with closing(open_session(dsn, _PROBE_SETTINGS)) as connection, connection.cursor() as cursor:
                 ages = [time.monotonic() - session.known_since for session in own_sessions]

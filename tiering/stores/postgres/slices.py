@@ -83,7 +83,7 @@ def require_extension(connection: Connection, dataset: str, role: str) -> None:
     if not fetch(connection, "SELECT FROM pg_extension WHERE extname = 'postgres_fdw'"):
         try:
             execute(connection, "CREATE EXTENSION postgres_fdw SCHEMA public")  # the default may be our schema
-        except (ProgrammingError, NotSupportedError, driver_errors.UndefinedFile):
+        except ProgrammingError, NotSupportedError, driver_errors.UndefinedFile:
             raise refusal from None
     if not fetch_value(connection, "SELECT has_foreign_data_wrapper_privilege(%s, 'postgres_fdw', 'USAGE')", (role,)):
         raise refusal

@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.model.backup import lsn_number, lsn_text

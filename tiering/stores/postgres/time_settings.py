@@ -135,9 +135,9 @@ def may_differ_in_psql(connection: Connection, select: str, settings: SqlSetting
         return False
     try:
         constants, tree, uses = _parse_select(connection, select, settings.used)
-    except (psycopg2.errors.InsufficientPrivilege, psycopg2.errors.ReadOnlySqlTransaction):
+    except psycopg2.errors.InsufficientPrivilege, psycopg2.errors.ReadOnlySqlTransaction:
         return settings.has_other_zone  # the role cannot create the temporary view that would show it
-    except (psycopg2.DataError, psycopg2.ProgrammingError, psycopg2.NotSupportedError):
+    except psycopg2.DataError, psycopg2.ProgrammingError, psycopg2.NotSupportedError:
         return False  # running the statement reports this error
     try:
         if _parse_select(connection, select, settings.database)[0] != constants:

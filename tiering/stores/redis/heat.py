@@ -228,7 +228,7 @@ class HeatCounters:
         try:
             with map_redis_errors(operation, subject):
                 yield self._get_client()
-        except (errors.StoreUnavailable, errors.AccessDenied):
+        except errors.StoreUnavailable, errors.AccessDenied:
             # A cluster's client knows only the nodes that it last saw. Other threads may be using it, so it stays open.
             self._client = None
             raise

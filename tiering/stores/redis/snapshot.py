@@ -226,7 +226,7 @@ def _parse_key_counts(head: bytes, subject: str) -> tuple[int, int]:
         )
     try:
         return _read_key_counts(io.BytesIO(head[9:]), subject)
-    except (ValueError, IndexError, OverflowError, struct.error):
+    except ValueError, IndexError, OverflowError, struct.error:
         raise errors.CorruptCopy(
             "copy", subject, "the snapshot has no readable key count", RETRY_OR_REPORT_HINT
         ) from None

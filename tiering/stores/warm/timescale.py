@@ -13,10 +13,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import timedelta
+from typing import override
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
-from typing_extensions import override
 
 from tiering import errors
 from tiering.model import Column, Dataset, Unit

@@ -101,7 +101,7 @@ class _StoredDocuments:
         for name, rows in by_object.items():
             try:
                 documents = list(self.store.confidential.read_object(name))
-            except (errors.PermanentError, errors.VerificationError):
+            except errors.PermanentError, errors.VerificationError:
                 unread_count += len(rows)
                 self.problem = (
                     f"{plural(unread_count, 'encrypted document')} cannot be read; check TIERING_BACKUP_KEY and the "

@@ -370,7 +370,7 @@ class StubKeeper:
         refs = dict(zip(stub["ids"], unpack_refs(stub["refs"]), strict=True))
         if absent_ids := [key for key in refs if key not in present_ids]:
             remainder = manifest_of(stub).without([ref for key, ref in refs.items() if key in present_ids])
-            changes = trimmed_fields(absent_ids) | ({"census": None} if present_ids else {})
+            changes: dict[str, Any] = trimmed_fields(absent_ids) | ({"census": None} if present_ids else {})
             self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(remainder), **changes)
             return remainder
 

@@ -6,8 +6,7 @@ import random
 import threading
 import time
 from contextlib import ExitStack, closing
-
-from typing_extensions import override
+from typing import override
 
 from tiering import errors
 from tiering.context import load_policies

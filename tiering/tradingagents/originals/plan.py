@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from tiering.model import TimeFormat
 from tiering.model.document_time import TimeField
@@ -19,8 +19,6 @@ from tiering.tradingagents.plan.originals import WITHHELD as WITHHELD
 from tiering.tradingagents.plan.originals import Original as Original
 from tiering.tradingagents.plan.originals import VersionReference as VersionReference
 from tiering.tradingagents.plan.originals import digest_of as digest_of
-
-T = TypeVar("T")
 
 UNDATED = EPOCH.replace(day=2)
 """The placeholder time for a document that should have a time but has no usable one.
@@ -243,7 +241,7 @@ def size_of(ref: VersionReference) -> int:
     return ref.size
 
 
-def batch_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batch_by_size[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group documents or their references so that each group's documents fit into memory."""
     part: list[T] = []
     size = 0

@@ -93,7 +93,7 @@ class Campaign:
             with closing(writer):
                 writer.write(f"{line} HTTP/1.0\r\n\r\n".encode())
                 head, _, body = (await asyncio.wait_for(reader.read(), WAIT_SECONDS_MAX)).partition(b"\r\n\r\n")
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             return None
         status = int(head.split()[1]) if body else 503
         self.counts[{200: "answered", 503: "unavailable"}.get(status, "server_errors")] += 1

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import TypeVar
 
 from tests.suites.faults.recovery.drill_defects import DEFECTS, Defect, Planting
 from tests.suites.faults.rows import OUT, merge
@@ -30,7 +29,6 @@ from tiering.recovery.plan.report import failure_codes
 CASES = [(tier, incident) for tier in (1, 2, 3) for incident in Incident]
 _numbers = count(1)
 
-Item = TypeVar("Item")
 Say = Callable[[str], None]
 
 
@@ -124,7 +122,7 @@ def main() -> int:
     return 1 if bad else 0
 
 
-def draw(items: Sequence[Item], number: int, seed: int) -> list[Item]:
+def draw[Item](items: Sequence[Item], number: int, seed: int) -> list[Item]:
     """Choose up to so many items at random, and keep their order."""
     places = random.Random(seed).sample(range(len(items)), max(0, min(number, len(items))))
     return [items[place] for place in sorted(places)]

@@ -170,7 +170,7 @@ def trouble(run: Callable[[], object]) -> str:
     """Run on a spoiled object; say what is wrong with how it ended; nothing if with a clear error."""
     try:
         run()
-    except (errors.VerificationError, errors.PermanentError):
+    except errors.VerificationError, errors.PermanentError:
         return ""
     except UNCLEAR as exc:
         return f"ended with {type(exc).__name__}: {exc}"

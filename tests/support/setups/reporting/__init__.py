@@ -9,9 +9,12 @@ Events are cold before 2025-10 and hot from 2026-04; orders and their items are 
 
 from __future__ import annotations
 
-import importlib.resources
 import math
+import os
 import re
+import subprocess
+import sys
+import tempfile
 from collections.abc import Callable
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -21,12 +24,12 @@ from pathlib import Path
 import duckdb
 import psycopg2
 
-from tests.support.iceberg_reader import require_extension_wheels
 from tests.support.setups.installation import Installation
 from tiering.errors import TieringError
 from tiering.query.stores.duck import OFFLINE_CONFIG
 
 HERE = Path(__file__).parent
+TPCH_PACKAGES = HERE.parents[3] / ".venv" / "tpch"
 TPCH_SCALE = 0.01
 """15,000 orders with 60,000 items. At half of this, queries 20 and 21 have no rows."""
 
@@ -133,25 +136,29 @@ def is_same_value(value, expected):
     """Compare values or rows. A float may differ in its last digits, which depend on the order of a sum."""
     pair = (value, expected)
     if all(isinstance(side, list | tuple) for side in pair):
-        return len(value) == len(expected) and all(map(is_same_value, value, expected))
+        return len(value) == len(expected) and all(map(is_same_value, value, expected, strict=False))
     if float in map(type, pair) and all(isinstance(side, int | float | Decimal) for side in pair):
         return math.isclose(value, expected, rel_tol=1e-12)
     return value == expected
 
 
-def open_tpch():
-    require_extension_wheels()
-    extensions = importlib.resources.files("duckdb_extension_tpch") / "extensions" / f"v{duckdb.__version__}"
-    engine = duckdb.connect(config={**OFFLINE_CONFIG, "threads": 1})
-    engine.execute("SET enable_progress_bar = false")
-    engine.load_extension(str(extensions / "tpch.duckdb_extension"))
-    return engine
+@contextmanager
+def open_tpch(scale):
+    """Open a DuckDB database with TPC-H's tables, and with its queries in `benchmark.queries`."""
+    assert TPCH_PACKAGES.is_dir(), f"{TPCH_PACKAGES} is missing; `make test` installs it"
+    with tempfile.TemporaryDirectory() as directory:
+        file = f"{directory}/tpch.duckdb"
+        environment = os.environ | {"PYTHONPATH": str(TPCH_PACKAGES)}
+        subprocess.run([sys.executable, HERE / "generate_tpch.py", file, str(scale)], env=environment, check=True)
+        with duckdb.connect(file, read_only=True, config={**OFFLINE_CONFIG, "threads": 1}) as engine:
+            engine.execute("SET enable_progress_bar = false")
+            yield engine
 
 
 def create_tpch(cursor, directory, scale=TPCH_SCALE):
-    with open_tpch() as engine:
-        engine.execute(f"CALL dbgen(sf = {scale})")
-        for table, definition in engine.execute("SELECT table_name, sql FROM duckdb_tables()").fetchall():
+    with open_tpch(scale) as engine:
+        tables = engine.execute("SELECT table_name, sql FROM duckdb_tables() WHERE schema_name = 'main'").fetchall()
+        for table, definition in tables:
             file = directory / f"{table}.csv"
             engine.table(table).write_csv(str(file), header=False)
             cursor.execute(definition)
@@ -162,8 +169,8 @@ def create_tpch(cursor, directory, scale=TPCH_SCALE):
 
 
 def _tpch_queries():
-    with open_tpch() as engine:
-        return {f"q{number}": text for number, text in engine.execute("FROM tpch_queries()").fetchall()}
+    with open_tpch(0) as engine:
+        return {f"q{number}": text for number, text in engine.execute("FROM benchmark.queries").fetchall()}
 
 
 def _create_events(cursor, directory):

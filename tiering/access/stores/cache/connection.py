@@ -17,11 +17,10 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, cast, override
 
 import hiredis
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.access.forks import disconnect_on_fork, require_process

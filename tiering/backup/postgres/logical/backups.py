@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from typing import override
 
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress, no_progress

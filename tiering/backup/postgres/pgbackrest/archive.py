@@ -6,9 +6,7 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import PurePosixPath
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.past.vault import PastVault

@@ -9,8 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
-
-from typing_extensions import override
+from typing import override
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.past.vault import PastVault

@@ -26,14 +26,13 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import psycopg2
 from psycopg2.extensions import QuotedString
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
-from typing_extensions import override
 
 from tiering.backup.stores.postgres.wal_stream import connect_replication
 from tiering.errors import CorruptCopy, PermanentError

@@ -164,7 +164,7 @@ def _load_verified_json(data: bytes, subject: str) -> dict[str, Any]:
     manifest: dict[str, Any] = parse_json(data, "verify", subject)
     try:
         checksum = str(manifest["Manifest-Checksum"])
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise _corrupt_error(subject, "the manifest cannot be read") from None
     # The checksum covers everything before its own line.
     if offset < 0 or hashlib.sha256(data[:offset]).hexdigest() != checksum:

@@ -139,7 +139,7 @@ def try_timestamp(text: str, order: str, first_year: int = 0) -> ParsedTimestamp
     """
     try:
         return parse_timestamp(text, order, UTC, first_year)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

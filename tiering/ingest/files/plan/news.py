@@ -81,7 +81,7 @@ def unpack_article(text: str) -> list[str | None]:
     """
     try:
         article = ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         article = None  # the row is then refused for its empty time
     return [_text_at(article, path) for path in ARTICLE_PATHS]
 

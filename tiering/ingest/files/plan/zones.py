@@ -62,7 +62,7 @@ def parse_zone(text: str) -> tzinfo | None:
         return None
     try:
         return ZoneInfo(_NAMED.get(name.upper(), name))
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # OSError: a directory of the tz database, such as `Asia`
+    except ZoneInfoNotFoundError, ValueError, OSError:  # OSError: a directory of the tz database, such as `Asia`
         return None
 
 

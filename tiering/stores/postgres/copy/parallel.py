@@ -31,7 +31,7 @@ WAIT_SECONDS = 20.0
 _LONG_ROW_BYTES = 2 << 20
 """The row size above which a table is read by a single reader, because each reader holds several copies of a row."""
 
-Batches = Generator[pa.RecordBatch, None, None]
+Batches = Generator[pa.RecordBatch]
 
 
 def read_parallel(

@@ -7,7 +7,7 @@ has arrived, the command has finished, and the server's row count equals the num
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -44,7 +44,7 @@ _NARROW_DTYPES: dict[Kind, Any] = {
     Kind.DATE: np.int32,
 }
 
-Relation: TypeAlias = str | tuple[str, ...] | sql.Composable
+type Relation = str | tuple[str, ...] | sql.Composable
 
 
 def quote_relation(relation: Relation) -> sql.Composable:

@@ -85,7 +85,7 @@ def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
     analysis = _CommandAnalysis(catalog)
     try:
         analysis.add_command(command["$db"], command)
-    except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
+    except LookupError, TypeError, ValueError, AttributeError, RecursionError:
         return dict.fromkeys(catalog.summaries, EVERYTHING)
     return {namespace: reach for namespace, parts in analysis.found.items() if (reach := unite_reaches(parts))}
 

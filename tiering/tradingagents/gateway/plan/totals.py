@@ -44,7 +44,7 @@ class Total:
         try:
             tallies = tally_matches({"$and": self.filters}, stub, self.time)
             return None if tallies is None else [self._subtotal(tally) for tally in tallies]
-        except (LookupError, RecursionError):
+        except LookupError, RecursionError:
             return None
 
     def merge(self, subtotals: Sequence[Document]) -> list[dict[str, Any]]:

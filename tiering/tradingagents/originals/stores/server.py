@@ -155,4 +155,5 @@ def encode_shape(shape: CollectionShape) -> bytes:
 def decode_shape(document: bytes) -> CollectionShape:
     """Decode the result of `encode_shape`."""
     values = bson.decode(bson.decode(document)["shape"], CODEC)
-    return CollectionShape(**values | {"indexes": tuple(values["indexes"])})
+    values["indexes"] = tuple(values["indexes"])
+    return CollectionShape(**values)

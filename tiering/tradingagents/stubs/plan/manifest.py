@@ -144,7 +144,7 @@ def unpack_manifest(packed: bytes) -> Manifest:
     if isinstance(ids[0], int):
         ids = [f"{number:024x}" for number in accumulate(ids)]
     times = [EPOCH + micros * MICROSECOND for micros in accumulate(times)]
-    members = list(map(StubMember, keys, times, ids, subjects, accumulate(saved), versions))
+    members = list(map(StubMember, keys, times, ids, subjects, accumulate(saved), versions, strict=False))
     return Manifest(members, int.from_bytes(packed[1:17]))
 
 
