@@ -91,6 +91,11 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(10_000, 20, 50)
 
 
+def pytest_unconfigure() -> None:
+    """DuckDB 2 would print each of its uncollected objects as a leak."""
+    gc.unfreeze()
+
+
 @pytest.fixture(scope="session")
 def stack_directory() -> Iterator[Path]:
     """A directory for the session's servers. The user that PostgreSQL runs as cannot access pytest's own."""

@@ -36,7 +36,8 @@ def imported_by(directory: Path, settings: Settings | None, *arguments: str) -> 
     variables = environment(settings) if settings else os.environ | {"PYTHONPATH": str(POLICIES.parents[1])}
     done = run_program([sys.executable, "-c", LISTS_IMPORTS, *arguments], directory, variables)
     assert done.returncode == 0, done.stderr
-    (line,) = [line for line in done.stderr.splitlines() if line.startswith("imported:")]
+    line = done.stderr.splitlines()[-1]
+    assert line.startswith("imported:"), f"printed while Python was shutting down: {done.stderr[-2000:]}"
     return set(line.split()[1:])
 
 
@@ -87,6 +88,8 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
     assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+    # This one leaves objects of DuckDB to the garbage collector.
+    assert "duckdb" in imported_by(tmp_path, fresh_settings, "query", "SELECT 1/0")
 
 
 @pytest.mark.slow
