@@ -19,6 +19,7 @@ from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
+from tests.suites.upgrade.releases import secantus_directory
 from tests.support.seeds import choose_seed
 from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
@@ -28,10 +29,7 @@ from tiering.embedded.migration.secantus import KEPT_NAME, NEEDS_BACKUP, SOURCE_
 from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 from tiering.embedded.state import StackState
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python"),
-]
+pytestmark = pytest.mark.slow
 PROJECT = Path(__file__).parents[2]
 UP = "import sys, pathlib; from tiering.embedded import Stack; Stack(pathlib.Path(sys.argv[1]), {'mongo'}).up()"
 VALUES = [1, Int64(1), 1.0, -0.0, float("nan"), Decimal128("1.10"), "贵州茅台", Binary(b"\0\xff", 5), None, [1, [2]]]
@@ -70,6 +68,13 @@ def start_secantus(state, *options):
     url = f"mongodb://127.0.0.1:{state.port('mongo')}"
     wait_until(lambda: answers(url), "SecantusDB")
     return process, url
+
+
+@pytest.fixture(scope="module", autouse=True)
+def secantus_on_path():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(secantus_directory()), prepend=os.pathsep)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -157,8 +162,7 @@ def test_without_the_old_wheel_the_error_names_the_command(stack, tmp_path):
     run_program([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"])
     environment = os.environ | {"PATH": "", "PYTHONPATH": os.pathsep.join([str(PROJECT), *sys.path])}
     done = run_program([tmp_path / "bare/bin/python", "-c", UP, stack.directory], environment=environment)
-    assert "-m pip install" in done.stderr.splitlines()[-1]
-    assert "secantusdb" in done.stderr.splitlines()[-1]
+    assert "`uv tool install --python '>=3.11,<3.14' secantusdb==0.7.0b3`" in done.stderr.splitlines()[-1]
     assert needs_migration(stack.state)
 
 

@@ -6,13 +6,12 @@ The oracle is the release's own parser, on edits of its shipped policy: each key
 import json
 import os
 import subprocess
-import sys
 
 import pytest
 import yaml
 
 from tests.suites.upgrade.accepted import find_error
-from tests.suites.upgrade.releases import HERE, RELEASES, check_out
+from tests.suites.upgrade.releases import HERE, RELEASES, check_out, released_python
 
 UNSHIPPED_KEYS = {
     "table": "public.events", "collection": "events", "append_only": True, "time_zone": "Asia/Shanghai",
@@ -50,7 +49,7 @@ def test_what_a_release_accepted_still_loads(release):
     shipped = yaml.safe_load((project / "deployments" / "policies.yaml").read_text())
     texts = sorted({json.dumps(policy, ensure_ascii=False) for policy in edit_policy(shipped)})
     output = subprocess.check_output(
-        [sys.executable, "-P", HERE / "accepted.py"],
+        [released_python(), "-P", HERE / "accepted.py"],
         input=json.dumps(texts).encode(),
         env=os.environ | {"PYTHONPATH": str(project)},
     )

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 
 import pytest
 
@@ -15,7 +14,7 @@ from tests.recovery.restored_notes import (
     reconcile,
     start_from_the_bucket,
 )
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support import undone
 from tests.support.setups.installation import CommandResult
 
@@ -34,7 +33,7 @@ class UpgradedInstallation(NotesInstallation):
             return super().tiering(*words)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
         environment["PYTHONPATH"] = str(check_out("ddb38ccc"))
-        command = [sys.executable, "-m", "tiering.cli", *map(str, words)]
+        command = [released_python(), "-m", "tiering.cli", *map(str, words)]
         done = subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
         return CommandResult(done.returncode, done.stdout, done.stderr)
 

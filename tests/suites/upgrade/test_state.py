@@ -1,7 +1,8 @@
 """The current code opens everything that each release stored.
 
 The released code builds a complete state and the current code continues on it. Both run live.py in a subprocess,
-against the same stack. The released code is extracted from the Git history of this checkout.
+against the same stack. The released code is extracted from the Git history of this checkout. It runs on an older Python
+with the libraries of 0.8.0, as it did for its users.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ import pytest
 
 from tests.suites.upgrade.answers import command_of, lost_keys
 from tests.suites.upgrade.compare import lost
-from tests.suites.upgrade.releases import HERE, PROJECT, RELEASES, check_out, offered_by, read_record
+from tests.suites.upgrade.releases import (
+    HERE,
+    PROJECT,
+    RELEASES,
+    check_out,
+    offered_by,
+    read_record,
+    released_python,
+    secantus_directory,
+)
 from tests.support.setups.installation import Installation
 
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
 RELEASES_ON_WHEELS = ("7ade208", "647879d")  # later ones run the servers of conda-forge
 MAGIC = b"TIERBK1"  # the first bytes of every encrypted object
 FEATURES = {"adopt", "erasure", "evidence", "monitor", "preload", "recovery", "scaling", "silences"}
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.version_info >= (3, 14), reason="the releases' servers have no wheels for this Python"),
-]
+pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)
@@ -48,15 +55,16 @@ class Upgrade:
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_record_matches_the_released_code(release: str) -> None:
     """A failing comparison must be fixed in the code, not by editing the record."""
-    assert offered_by(check_out(release)) == read_record("offered", release)
+    assert offered_by(check_out(release), released_python()) == read_record("offered", release)
 
 
-def run_live(what: str, project: Path, directory: Path) -> dict[str, Any]:
+def run_live(what: str, python: str | Path, project: Path, directory: Path) -> dict[str, Any]:
     """Run live.py with the code of a project."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
     kept |= {name: value for name, value in os.environ.items() if name.startswith("TIERING_SERVERS_")}
-    kept["PATH"] = os.defpath  # the releases run on their wheels, unless PATH has other servers
-    command = [sys.executable, str(HERE / "live.py"), what, str(project), str(directory)]
+    # The releases run on their wheels, unless PATH has other servers.
+    kept["PATH"] = os.pathsep.join([os.defpath, str(secantus_directory())])
+    command = [python, str(HERE / "live.py"), what, str(project), str(directory)]
     done = subprocess.run(command, env=kept | {"PYTHONPATH": str(project)}, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
     return dict(json.loads((directory / f"{what}.json").read_text(encoding="utf-8")))
@@ -68,8 +76,8 @@ def upgrade(request: pytest.FixtureRequest) -> Iterator[Upgrade]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-upgrade-"))
     directory.chmod(0o755)
     try:
-        lived = run_live("live", check_out(request.param), directory)
-        yield Upgrade(request.param, directory, lived, run_live("look", PROJECT, directory))
+        lived = run_live("live", released_python(), check_out(request.param), directory)
+        yield Upgrade(request.param, directory, lived, run_live("look", sys.executable, PROJECT, directory))
     finally:
         Installation(directory).tiering("stack", "down")
         shutil.rmtree(directory, ignore_errors=True)

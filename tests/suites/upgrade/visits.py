@@ -2,9 +2,8 @@
 
 import os
 import subprocess
-import sys
 
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.setups.installation import Installation
 
 MOVE = """
@@ -24,6 +23,8 @@ def move_with_release(settings, directory, table):
     site.sql(table)
     release = check_out("554dd816")
     with site.entered():
-        subprocess.run([sys.executable, "-P", "-c", MOVE], env={**os.environ, "PYTHONPATH": str(release)}, check=True)
+        subprocess.run(
+            [released_python(), "-P", "-c", MOVE], env={**os.environ, "PYTHONPATH": str(release)}, check=True
+        )
     site.ok("install")
     return site
