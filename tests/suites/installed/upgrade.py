@@ -1,4 +1,4 @@
-"""A stack that release 0.7.0 created with Prefect 3.9.9 keeps its Prefect database after an upgrade.
+"""A stack that release 0.7.0 created with Prefect 3.9.9 on an older Python keeps its Prefect database after an upgrade.
 
 `make installed` runs this file. tests/suites/upgrade covers Tiering's own data, but has only one version of Prefect.
 """
@@ -7,8 +7,8 @@ import json
 import re
 import shlex
 
-from tests.suites.installed.first_run import PROJECT, UV_INSTALL, build_wheel, install, open_directory, run
-from tests.suites.upgrade.releases import check_out
+from tests.suites.installed.first_run import PROJECT, PYTHON, UV_INSTALL, build_wheel, open_directory, run
+from tests.suites.upgrade.releases import check_out, find_older_python
 
 RELEASE = "0e131b9b"
 MOVE = "prefect deployment run hot-to-warm/market-data --watch"
@@ -45,7 +45,8 @@ def test_prefect_keeps_its_runs_and_pauses_and_runs_flows_again():
     release = check_out(RELEASE, with_benchmarks=True)
     with open_directory() as directory:
         old_constraints = shlex.quote(str(release / "constraints.txt"))
-        install(f"UV_CONSTRAINT={old_constraints} pip install {shlex.quote(f'{release}[embedded]')}", directory)
+        run(f"{PYTHON} -m uv venv --python {shlex.quote(find_older_python())} env", directory)
+        run(f"UV_CONSTRAINT={old_constraints} {UV_INSTALL} {shlex.quote(f'{release}[embedded]')}", directory)
         try:
             run("tiering up && tiering install && tiering seed --class market_data --symbols 2 --days 1", directory)
             run(MOVE, directory)
@@ -54,7 +55,9 @@ def test_prefect_keeps_its_runs_and_pauses_and_runs_flows_again():
             rows = json.loads(run(COUNT, directory))["rows"]
             run("tiering down", directory)
 
-            run(f"{UV_INSTALL} {shlex.quote(f'tiering[embedded] @ {build_wheel(directory).as_uri()}')}", directory)
+            wheel = build_wheel(directory)
+            run(f"mv env env-old && {PYTHON} -m venv env", directory)  # as in docs/upgrading.md
+            run(f"{UV_INSTALL} {shlex.quote(f'tiering[embedded] @ {wheel.as_uri()}')}", directory)
             run("tiering up && tiering install", directory)
             run(MOVE, directory)
             after = read_server(directory)
