@@ -1,7 +1,7 @@
 # One image for the worker, services, installation job, CLI and Prefect server.
 #   docker build -f infra/Dockerfile -t tiering:0.9.0 .
 # It runs as uid 10001 on a read-only root file system; only /tmp must be writable.
-ARG PYTHON=python:3.11.17-slim-bookworm
+ARG PYTHON=python:3.14.8-slim-bookworm
 
 # CPU is the oldest one that the compiled kernels support. x86-64-v3 is Intel from 2013 and AMD from 2015.
 FROM ${PYTHON} AS base-amd64

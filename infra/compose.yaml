@@ -284,7 +284,7 @@ services:
     logging: *logging
 
   prefect:
-    image: prefecthq/prefect:3.10.0-python3.11
+    image: prefecthq/prefect:3.10.0-python3.14
     command: prefect server start --host 0.0.0.0
     environment:
       PREFECT_SERVER_DATABASE_CONNECTION_URL: postgresql+asyncpg://tiering:${POSTGRES_PASSWORD}@postgres/prefect

@@ -19,6 +19,9 @@ STAGES = {"postgres": "postgres", "mongo": "mongo", "redis-1": "redis", "s3": "s
 """For one service of each image, its stage in stand_ins/Dockerfile."""
 
 (PYTHON_IMAGE,) = re.findall(r"^ARG PYTHON=(\S+)", (ROOT / "infra/Dockerfile").read_text(), re.MULTILINE)
+DEBIAN_SUITE = "forky"
+"""The first with Python 3.14. conda-forge's Python lacks pidfds, so the worker would run without its fork server."""
+
 PYTHON_PACKAGES = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzdata"
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
 MIRROR_FILES = (AUTHORITIES, Path("/etc/pip.conf"))
@@ -31,10 +34,14 @@ def import_python(engine: Engine) -> None:
         return
     with tempfile.TemporaryDirectory(dir=engine.directory) as directory:
         root = Path(directory, "root")
-        command = ["debootstrap", "--variant=minbase", f"--include={PYTHON_PACKAGES}", "bookworm", str(root)]
-        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+        command = ["debootstrap", "--variant=minbase", f"--include={PYTHON_PACKAGES}", DEBIAN_SUITE, str(root)]
+        # The default mirror, and a script that an older debootstrap has too.
+        subprocess.run([*command, "", "testing"], stdout=subprocess.DEVNULL, check=True)
         for file in filter(Path.exists, MIRROR_FILES):
             shutil.copy(file, root / file.relative_to("/"))
+        # A mirror's index may be past its expiry date. The build accepts that only if this machine's apt does.
+        expiry_setting = subprocess.check_output(["apt-config", "dump", "Acquire::Check-Valid-Until"])
+        (root / "etc/apt/apt.conf.d/mirror.conf").write_bytes(expiry_setting)
         archive = root.with_suffix(".tar")
         subprocess.run(["tar", "-C", root, "--exclude=*.deb", "-cf", archive, "."], check=True)
         path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -59,7 +66,7 @@ def _prepare_context(engine: Engine) -> Path:
     context = engine.directory / "tools" / "stand_ins"
     shutil.copytree(STAND_INS, context, dirs_exist_ok=True)
     shutil.copy2(Path(sys.executable).with_name("weed"), context)
-    install_package("nodejs=22", context / "node")
+    install_package("nodejs=26", context / "node")
     mongosh = "node_modules/.bin/mongosh"
     if not (context / "mongosh" / mongosh).exists():
         subprocess.run([*INSTALLERS[mongosh].split(), context / "mongosh"], check=True)
