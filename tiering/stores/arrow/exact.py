@@ -85,4 +85,4 @@ def _timestamp_text(raw: int) -> str:
     days, micros = divmod(raw, _DAY)
     seconds, fraction = divmod(micros, 1_000_000)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
-    return f"{_FIRST_DAY + days} {clock}" + (f".{fraction:06}".rstrip("0") if fraction else "")
+    return f"{_FIRST_DAY + np.timedelta64(days, 'D')} {clock}" + (f".{fraction:06}".rstrip("0") if fraction else "")
