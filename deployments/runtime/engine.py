@@ -34,6 +34,7 @@ ACCEPTED = b"\x01"
 """The fork server's reply if it takes the run. After any other reply, or a disconnect, the run executes here."""
 SILENCE_SECONDS_MAX = 60.0
 PARENT_POLL_SECONDS = 0.2
+SYS_PIDFD_OPEN = 434  # the same on x86-64 and arm64
 SLOW_START = (
     "The fork server is not responding, so each flow run repeats its imports, which takes several CPU seconds. "
     "`make up` starts the fork server."
@@ -82,10 +83,29 @@ def has_fork_server() -> bool:
     if setting.lower() not in ("true", "on", "yes", "1"):
         raise SystemExit(f"TIERING_FORK_SERVER={setting!r} is not a boolean. Set it to true or false.")
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except AttributeError, OSError:  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
+        os.close(open_pidfd(os.getpid()))
+    except OSError:
         return False
-    return hasattr(signal, "pidfd_send_signal")
+    return True
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a file descriptor that becomes readable when the process exits.
+
+    Raises:
+        OSError: this is not Linux 5.3 or later, or a sandbox forbids the call.
+    """
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    if sys.platform != "linux":
+        raise OSError("only Linux has pidfds")
+    # A portable build of Python, such as conda-forge's, is compiled for kernels that lack the call.
+    import ctypes
+
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (SYS_PIDFD_OPEN, pid, 0)))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def connect(connection: socket.socket, directory: str) -> bool:
@@ -149,7 +169,7 @@ def wait_for_exit(connection: socket.socket, is_run: bool) -> int:
         signal.signal(number, lambda signum, _: connection.send(bytes([signum])))
     poller = select.poll()
     poller.register(connection, select.POLLIN)
-    worker = os.pidfd_open(os.getppid()) if is_run else -1
+    worker = open_pidfd(os.getppid()) if is_run else -1
     if is_run:
         poller.register(worker, select.POLLIN)
         # The worker reads our stdout: a broken pipe reveals its death even if that happened before pidfd_open.

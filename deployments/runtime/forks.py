@@ -29,7 +29,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from deployments.runtime.engine import ACCEPTED, APPLY, SOCKET, run_flow
+from deployments.runtime.engine import ACCEPTED, APPLY, SOCKET, open_pidfd, run_flow
 from deployments.runtime.memory import release_memory
 from deployments.runtime.prefect_cli import run_prefect
 from tiering.launch import PLACES, PROJECT
@@ -176,14 +176,14 @@ def _receive_request(connection: socket.socket) -> tuple[dict[str, Any], list[in
 
 def _wait_for_run(connection: socket.socket, run: int) -> int:
     """Forward signals to the run, or kill it on a disconnect; return its exit code, negative for a signal."""
-    pidfd = os.pidfd_open(run)
+    pidfd = open_pidfd(run)
     while pidfd not in select.select([connection.fileno(), pidfd], [], [])[0]:
         try:
             numbers = connection.recv(16)
         except OSError:
             numbers = b""
         for number in numbers or bytes([signal.SIGKILL]):
-            signal.pidfd_send_signal(pidfd, number)
+            os.kill(run, number)  # the ID is not reused before the waitpid below
         if not numbers:
             break
     return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])

@@ -8,6 +8,8 @@ import select
 import shutil
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -20,7 +22,7 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
-from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server, warn_slow_start_once
+from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server, open_pidfd, warn_slow_start_once
 from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.workers import (
@@ -207,6 +209,18 @@ def test_without_the_fork_server_the_services_still_run(
         wait_until(lambda: not is_running(second), "the services to exit with their supervisor")
     finally:
         stop_process(fork_server, signal.SIGTERM, 15.0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the fork server needs pidfds, which only Linux has")
+def test_a_python_without_pidfd_open_sees_a_process_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    assert has_fork_server()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child, open(open_pidfd(child.pid), "rb", 0) as pidfd:
+        assert select.select([pidfd], [], [], 0)[0] == []
+        child.stdin.close()
+        assert select.select([pidfd], [], [])[0] == [pidfd]
+    with pytest.raises(ProcessLookupError):
+        open_pidfd(child.pid)
 
 
 def test_non_boolean_fork_server_setting_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

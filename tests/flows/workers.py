@@ -98,7 +98,7 @@ def running(command: ServerCommand) -> Iterator[ProcessIdentity]:
 def run_fork_server(variables: dict[str, str], project: Path, checkout: Path = PROJECT) -> Iterator[ProcessIdentity]:
     """Run a fork server for the workers and runs in a project's directory."""
     if not has_fork_server():
-        pytest.skip("the fork server needs pidfds, which macOS and conda-forge's Python lack")
+        pytest.skip("the fork server needs pidfds, which only Linux has")
     home = Path(variables["PREFECT_HOME"])
     arguments = launched(checkout, "deployments.resident", "--home", str(home))
     with running(ServerCommand("resident", arguments, home / "resident.log", variables, project)) as process:

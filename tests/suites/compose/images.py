@@ -20,7 +20,7 @@ STAGES = {"postgres": "postgres", "mongo": "mongo", "redis-1": "redis", "s3": "s
 
 (PYTHON_IMAGE,) = re.findall(r"^ARG PYTHON=(\S+)", (ROOT / "infra/Dockerfile").read_text(), re.MULTILINE)
 DEBIAN_SUITE = "forky"
-"""The first with Python 3.14. conda-forge's Python lacks pidfds, so the worker would run without its fork server."""
+"""The first with Python 3.14."""
 
 PYTHON_PACKAGES = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzdata"
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
