@@ -73,7 +73,7 @@ def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_probe_notes_only_its_evaluation_and_leaves_the_result_lazy() -> None:
     with duckdb_connection(None) as engine:
         probe, is_evaluated = create_probe(engine, "probe")
-        statement = f"SELECT sum(coalesce(nullif(range, {{}}), {probe})) FROM range(5000)"
+        statement = f"SELECT sum(coalesce(nullif(range, {{}}), {probe('range')})) FROM range(5000)"
         run_select(engine, statement.format(-1)).to_arrow_table()
         assert not is_evaluated()
         # DuckDB evaluates a materialized relation at once, and keeps all its rows in memory.
@@ -81,3 +81,14 @@ def test_a_probe_notes_only_its_evaluation_and_leaves_the_result_lazy() -> None:
         assert relation.type == "QUERY_RELATION"
         relation.fetchall()
         assert is_evaluated()
+
+
+def test_a_probe_in_a_correlated_subquery_leaves_the_joins_their_conditions() -> None:
+    with duckdb_connection(None) as engine:
+        probe, _ = create_probe(engine, "probe")
+        engine.execute("CREATE TABLE orders AS SELECT range AS id, nullif(range % 7, 0) AS n FROM range(1000)")
+        engine.execute(f"CREATE VIEW items AS SELECT id, coalesce(n, {probe('n')}) AS n FROM orders")
+        subquery = "SELECT 1 FROM items other WHERE other.id = items.id AND other.n > 2"
+        statement = f"EXPLAIN SELECT count(*) FROM orders, items WHERE orders.id = items.id AND EXISTS ({subquery})"
+        ((_, plan),) = engine.execute(statement).fetchall()
+        assert "cross" not in plan.lower()

@@ -30,7 +30,7 @@ class DatasetView:
     scan: DatasetScan
     need: DatasetNeed
     _replaced: dict[str, str] = field(default_factory=dict)
-    _note_null: str = field(init=False)
+    _note_null: Callable[[str], str] = field(init=False)
     _has_met_null: Callable[[], bool] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -55,7 +55,7 @@ class DatasetView:
         # would cost a request for each lake file. The time column stays plain, so that filters on it reach the files.
         for column in self._lossy_columns() - {self.scan.dataset.time_column}:
             value = values[column]  # with `THEN NULL`, DuckDB 2 would optimize the probe away
-            values[column] = f"coalesce({value}, CASE WHEN {self._note_null} < 0 THEN {value} END)"
+            values[column] = f"coalesce({value}, CASE WHEN {self._note_null(value)} < 0 THEN {value} END)"
         select_items = [f"{value} AS {quote_identifier(column)}" for column, value in values.items()]
         select_items += [EXACT_COLUMN] if self.need.wants_exact else []
         name = quote_identifier(self.scan.dataset.name)

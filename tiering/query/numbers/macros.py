@@ -33,8 +33,9 @@ _MACROS = (
                     || translate(rtrim({_SIGNIFICANT}, '0'), '0123456789', '9876543210') || '~'
                 ELSE '4' || (50000 + {_MAGNITUDE}) || rtrim({_SIGNIFICANT}, '0') END)[1])[1] END""",
     # A double is stored with as few digits as identify it. To equal a 64-bit integer, it needs all of them.
-    """tiering_double_digits(n) AS
-        CASE WHEN abs(n::DOUBLE) BETWEEN 9e15 AND 1e19 THEN n::DOUBLE::HUGEINT::VARCHAR ELSE n END""",
+    # DuckDB 2 casts a constant even in a branch that is not taken.
+    """tiering_double_digits(n) AS CASE WHEN abs(TRY_CAST(n AS DOUBLE)) BETWEEN 9e15 AND 1e19
+        THEN TRY_CAST(TRY_CAST(n AS DOUBLE) AS HUGEINT)::VARCHAR ELSE n END""",
     f"""tiering_digits(x) AS CASE
         WHEN starts_with(x, '{{"$numberDouble"')
             THEN tiering_double_digits(nullif(regexp_extract(x, {_WRAPPED}, 1), ''))

@@ -246,21 +246,27 @@ def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters
     return connection.execute(statement, parameters) if IS_VERSION_1 else connection.sql(statement, params=parameters)
 
 
-def create_probe(connection: duckdb.DuckDBPyConnection, name: str) -> tuple[str, Callable[[], bool]]:
-    """Return a SQL expression with a positive value, and a function that says whether DuckDB has evaluated it."""
+def create_probe(connection: duckdb.DuckDBPyConnection, name: str) -> tuple[Callable[[str], str], Callable[[], bool]]:
+    """Return a function that writes the probe for a column, and one that says whether DuckDB has evaluated a probe.
+
+    A probe is a SQL expression that is never negative.
+    """
     if IS_VERSION_1:
         connection.execute(f"CREATE TEMP SEQUENCE {name}")
-        return f"nextval('{name}')", lambda: bool(connection.execute(f"SELECT nextval('{name}') > 1").fetchall()[0][0])
+        probe = f"nextval('{name}')"
+        return lambda _: probe, lambda: bool(connection.execute(f"SELECT {probe} > 1").fetchall()[0][0])
     # If a statement uses a sequence, DuckDB 2 keeps its whole result in memory and renames repeated columns.
     called = threading.Event()
 
-    def note_call(ones: object) -> object:
+    def note_call(numbers: object) -> object:
         called.set()
-        return ones
+        return numbers
 
     options: dict[str, Any] = {"parameters": ["INTEGER"], "return_type": "INTEGER", "type": "arrow"}
-    connection.create_function(name, note_call, side_effects=True, **options)
-    return f"{name}(1)", called.is_set
+    # If a function with side effects is in a correlated subquery, DuckDB 2 joins the outer tables without their
+    # conditions. Without side effects, the argument must depend on the row, or the call is made while planning.
+    connection.create_function(name, note_call, side_effects=False, **options)
+    return lambda column: f"{name}(({column} IS NULL)::INTEGER)", called.is_set
 
 
 def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
