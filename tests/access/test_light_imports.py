@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.access import extras
 
 CLIENT = tomllib.loads((ROOT / "infra/client/pyproject.toml").read_text())["project"]
-INDIRECT = {"annotated-types", "pydantic-core", "typing-inspection"}
+INDIRECT = {"annotated-types", "pydantic-core", "typing-extensions", "typing-inspection"}
 LIST_IMPORTS = """
 import sys
 before = set(sys.modules)

@@ -39,7 +39,7 @@ def select_texts(texts, name="text"):
 
 
 def cells_of(path):
-    return CalamineWorkbook.from_path(str(path)).get_sheet_by_index(0).to_python()
+    return CalamineWorkbook.from_path(str(path)).get_sheet_by_index(0, load_merged_cells=False).to_python()
 
 
 def read_csv(content, delimiter=","):

@@ -264,7 +264,7 @@ def _exceeds_decimal(pair, column):
 def _read_file(path, columns):
     """Read the cells of an exported file, and check its header."""
     if path.suffix == ".xlsx":
-        header, *rows = CalamineWorkbook.from_path(path).get_sheet_by_index(0).to_python()
+        header, *rows = CalamineWorkbook.from_path(path).get_sheet_by_index(0, load_merged_cells=False).to_python()
         rows = [[None if cell == "" else cell for cell in row] for row in rows]
     elif path.suffix in (".json", ".jsonl"):
         text = path.read_text("utf-8")

@@ -122,7 +122,7 @@ def _read_head(book: Any, name: str, skipped_rows: int) -> tuple[tuple[str, ...]
 
 def _read_rows(book: Any, name: str) -> Iterator[list[Any]]:
     """Yield the rows from the first on, including empty ones."""
-    sheet = book.get_sheet_by_name(name)
+    sheet = book.get_sheet_by_name(name, load_merged_cells=False)
     if sheet.start is not None:
         yield from sheet.iter_rows()
 
