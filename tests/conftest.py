@@ -92,7 +92,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_unconfigure() -> None:
-    """DuckDB 2 would print each of its uncollected objects as a leak."""
+    """DuckDB fails at exit if its objects cannot be collected, and some tests import it without our library."""
     gc.unfreeze()
 
 

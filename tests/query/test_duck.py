@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import duckdb
@@ -68,6 +70,12 @@ def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.Monke
                 duckdb_connection(NOWHERE, extensions=["avro"])
     for _ in range(2):
         duckdb_connection(NOWHERE, extensions=["httpfs", "avro"]).close()
+
+
+def test_a_process_that_froze_its_objects_exits_cleanly() -> None:
+    script = "import gc; from tiering.query.stores import duck; engine = duck.duckdb_connection(None); gc.freeze()"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_a_probe_notes_only_its_evaluation_and_leaves_the_result_lazy() -> None:

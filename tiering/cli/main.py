@@ -110,9 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code = INTERRUPTED
     if code == INTERRUPTED:  # on Ctrl-C typer returns this code and prints nothing
         _exit_interrupted()
-    # The process ends, and need not search the modules' objects for garbage first.
-    # DuckDB 2 would print each of its uncollected objects as a leak.
-    if arguments is None and "duckdb" not in sys.modules:
+    if arguments is None:  # the process ends, and need not search the modules' objects for garbage first
         gc.freeze()
     sys.exit(code)
 

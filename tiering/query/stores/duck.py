@@ -6,7 +6,9 @@ queries. Moves between tiers use the lossless codecs in `stores/postgres/copy/` 
 
 from __future__ import annotations
 
+import atexit
 import functools
+import gc
 import hashlib
 import importlib.util
 import json
@@ -34,6 +36,10 @@ Connection = duckdb.DuckDBPyConnection
 
 FILE_EXTENSIONS = ("httpfs",)
 IS_VERSION_1 = duckdb.__version__.startswith("1.")
+
+# The commands, the fork server and many web applications call `gc.freeze`. If DuckDB's objects are then never
+# collected, version 1.5 aborts the process as it exits, and version 2 prints each of them as a leak.
+atexit.register(gc.unfreeze)
 
 OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
