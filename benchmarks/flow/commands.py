@@ -20,7 +20,9 @@ from benchmarks.world import PROJECT
 DATABASE = "bench_commands"
 SECONDS_MAX = 1.5
 
-COMMAND = "from tiering.cli.main import main; main()"
+# Releases up to 0.8.0 leave DuckDB's objects frozen, with which DuckDB 1.5 aborts at exit on Python 3.14.
+_UNFREEZE = "import atexit, gc, sys; atexit.register(lambda: 'duckdb' in sys.modules and gc.unfreeze())"
+COMMAND = f"{_UNFREEZE}; from tiering.cli.main import main; main()"
 ALL = f"import tiering.lifecycle.api, tiering.stores.lake.tables; {COMMAND}"
 """The modules that move data, which a command would import if imports were not deferred."""
 
