@@ -87,10 +87,10 @@ $(STAMP): pyproject.toml $(wildcard constraints.txt)
 	@bash infra/install.sh $(VENV) $(EXTRAS) $(or $(PYTHON),$(PYTHONS))
 	@pwd -P > $@
 
-# TPC-H's generator has no wheel for DuckDB 2, so it gets a folder with its own DuckDB.
+# TPC-H's generator has no wheel for DuckDB 2, so it gets its own DuckDB, which `make newest` uses too.
 $(TEST_STAMP): $(STAMP)
 	@bash infra/install.sh $(VENV) $(TEST_EXTRAS)
-	@[ -d .venv/tpch ] || $(PY) -m pip install --quiet --no-deps --target .venv/tpch duckdb==1.5.5 duckdb-extension-tpch==1.5.5
+	@$(PY) -m pip install --quiet --upgrade --no-deps --target .venv/tpch duckdb==1.5.5 duckdb-extension-tpch==1.5.5
 	@touch $@
 
 moved:

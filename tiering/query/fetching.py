@@ -52,7 +52,7 @@ def fetch_scans(
     cutoffs = [times[0] if times else None for times in candidates]
     while True:
         # All tables are read again, because the answer must come from one snapshot.
-        current = list(map(cut_scan, scans, cutoffs, strict=False))
+        current = list(map(cut_scan, scans, cutoffs, strict=True))
         begins = fetch(current)
         short_counts = {}
         for position, (scan, cutoff) in enumerate(zip(scans, cutoffs, strict=True)):

@@ -253,9 +253,10 @@ def run_select(connection: duckdb.DuckDBPyConnection, statement: str, parameters
 
 
 def create_probe(connection: duckdb.DuckDBPyConnection, name: str) -> tuple[Callable[[str], str], Callable[[], bool]]:
-    """Return a function that writes the probe for a column, and one that says whether DuckDB has evaluated a probe.
+    """Return a function that builds a probe's SQL for a column, and one that says whether DuckDB has evaluated a probe.
 
-    A probe is a SQL expression that is never negative.
+    A probe's value is never negative. DuckDB 2 may also evaluate it while planning, if a column's statistics make its
+    argument a constant.
     """
     if IS_VERSION_1:
         connection.execute(f"CREATE TEMP SEQUENCE {name}")
