@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from contextlib import closing
 
 import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
@@ -97,7 +96,7 @@ def test_the_next_run_replaces_the_views_of_a_release(fresh_settings, tmp_path):
     site = create_site(fresh_settings, tmp_path)
     with site.entered():
         variables = os.environ | {"PYTHONPATH": str(check_out("ad546d89"))}
-        subprocess.run([sys.executable, "-m", "tiering.cli", "install"], env=variables, check=True)
+        subprocess.run([released_python(), "-m", "tiering.cli", "install"], env=variables, check=True)
     site.sql("CREATE VIEW report AS TABLE history.orders")
     assert count_checks(site, STATEMENTS[0].format("report")) != ONCE
     site.move("orders", "merge")

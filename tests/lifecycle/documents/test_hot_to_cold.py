@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 import tracemalloc
 from datetime import timedelta
 
 import bson
 import pytest
 
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.setups.document_dataset import open_news, raw
 from tests.support.setups.installation import NOW as SITE_NOW
 from tests.support.setups.orders import OLD_DAY, OrdersInstallation, make_order
@@ -182,7 +181,7 @@ def test_moves_that_the_last_release_left_unfinished_are_completed(fresh_setting
     with site.entered():
         environment = os.environ | {"PYTHONPATH": release}
     for words in (["-m", "tiering.cli", "install"], ["-c", LEAVE_UNFINISHED, SITE_NOW.isoformat(), release]):
-        done = run_program([sys.executable, *words], tmp_path, environment)
+        done = run_program([released_python(), *words], tmp_path, environment)
         assert done.returncode == 0, done.stderr
     with site.mongo() as database:  # of the unit whose hot documents are copied, but not yet removed
         assert database.orders.delete_one(make_order(OLD_DAY + timedelta(days=3), 0)).deleted_count == 1

@@ -8,7 +8,6 @@ import os
 import re
 import shlex
 import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -16,7 +15,7 @@ import pytest
 from pymongo import MongoClient
 
 from tests.suites.history.kill import run_killed
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.setups.access_client import EASY
 from tests.support.setups.installation import NOW
 from tests.support.setups.mistakes import BACKUPS, BackedUpShop
@@ -99,7 +98,7 @@ def test_a_delete_and_an_update_select_what_psql_does_and_name_the_zone(shop):
 def test_an_installation_of_0_7_keeps_utc_and_warns_until_its_owner_switches(shop, caplog):
     with shop.entered():
         variables = os.environ | {"PYTHONPATH": str(check_out("0e131b9b"))}
-        subprocess.run([sys.executable, "-m", "tiering.cli", "install"], env=variables, check=True)
+        subprocess.run([released_python(), "-m", "tiering.cli", "install"], env=variables, check=True)
     shop.install_and_move()
 
     def warnings_of(*words):

@@ -2,7 +2,6 @@
 
 import os
 import random
-import sys
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -11,7 +10,7 @@ from pymongo import MongoClient
 
 from tests.lifecycle.hypertables.bars import Bars
 from tests.suites.history.kill import count_changes, run_killed
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW
 from tests.support.wait import run_program
@@ -61,7 +60,7 @@ def test_a_move_that_the_last_release_left_half_done_is_completed(site):
     with site.entered():
         environment = os.environ | {"PYTHONPATH": str(check_out("ad546d89"))}
     for words in (["install"], EXPORT):
-        done = run_program([sys.executable, "-m", "tiering.cli", *words], site.directory, environment)
+        done = run_program([released_python(), "-m", "tiering.cli", *words], site.directory, environment)
     assert "decompression limit" in done.stderr
     assert site.count("hot.bars_sealed") > 0
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 
 import pytest
 
-from tests.suites.upgrade.releases import check_out
+from tests.suites.upgrade.releases import check_out, released_python
 from tests.support.commands import environment
 from tests.support.move_units import cool
 from tests.support.setups.platform_database import LATE, PlatformDatabase, identity
@@ -52,7 +51,7 @@ def test_wrong_values_and_keys_are_corrected_in_the_lake(source, fresh_two_datab
     home.stock_news.insert_one(late | {"_id": identity(late["_id"].generation_time, 7), "data_source": "akshare"})
     release = check_out("647879d")
     its_own = {"PYTHONPATH": str(release), "TIERING_POLICIES": str(release / "deployments" / "policies.yaml")}
-    words = [sys.executable, "-m", "tiering.cli", "adopt", "follow", file, "--once"]
+    words = [released_python(), "-m", "tiering.cli", "adopt", "follow", file, "--once"]
     subprocess.run(words, cwd=release, env=os.environ | its_own, check=True)
     assert run(["adopt", "verify", file]) == 3
     add_from_a_file()

@@ -6,14 +6,13 @@ import json
 import random
 import re
 import subprocess
-import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from bson import ObjectId
 
-from tests.suites.upgrade.releases import PROJECT, check_out
+from tests.suites.upgrade.releases import PROJECT, check_out, released_python
 from tests.support.commands import environment
 from tests.support.seeds import choose_seed
 from tests.support.servers.standalone_mongo import standalone_mongo
@@ -314,7 +313,7 @@ def run_release(platform, settings, *words):
     """Run a command of release 0.7.0 in the installation."""
     variables = {name: value for name, value in environment(settings).items() if not name.startswith("TIERING_")}
     variables["PYTHONPATH"] = str(check_out("0e131b9b"))
-    command = [sys.executable, "-m", "tiering.cli", *map(str, words), "--json"]
+    command = [released_python(), "-m", "tiering.cli", *map(str, words), "--json"]
     done = subprocess.run(command, cwd=platform.site.directory, env=variables, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
     return json.loads(done.stdout)
