@@ -7,7 +7,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-LEFT_OUT = ("cli", "monitor", "regions", "scaling", "__pycache__")
+LEFT_OUT = ("cli", "lake_service", "monitor", "recovery", "regions", "repair", "scaling", "__pycache__")
 
 
 class AddLibrary(BuildHookInterface):

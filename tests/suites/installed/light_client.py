@@ -132,7 +132,7 @@ def test_each_call_answers_as_the_full_installation_does_or_names_its_extra(ligh
     "extras", ["documents,traces", "arrow,calendars", "documents,arrow,cold", "documents,arrow,cold,lifecycle"]
 )
 def test_an_extra_adds_its_calls(extras, wheel, site, full_answers, tmp_path):
-    oldest = ["pyarrow==21.0.0"] if extras.endswith("cold") else []  # TradingAgents-CN locks this version
+    oldest = ["pyarrow==22.0.0"] if extras.endswith("cold") else []  # the first with wheels for Python 3.14
     environment = create_environment(tmp_path, f"{wheel}[{extras}]", *oldest)
     answers = make_calls(environment, site, TIERING_TRACES=str("traces" in extras))
     assert answers == expected_with(extras.split(","), full_answers)
