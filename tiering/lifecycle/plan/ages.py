@@ -14,7 +14,7 @@ from tiering.model.table_time import off_clock, on_clock
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import in_utc, subtract_span
 
-RELEASED_AT = datetime(2027, 1, 4, tzinfo=UTC)
+RELEASED_AT = datetime(2027, 1, 8, tzinfo=UTC)
 """A time at which this release existed. The present is no earlier, whatever a clock says."""
 
 STEP_MAX = timedelta(days=35)
