@@ -143,6 +143,7 @@ class _ChannelTransfer:
                 with part.open("ab" if reply.status_code == 206 else "wb") as file:
                     for chunk in reply.iter_bytes():
                         file.write(chunk)
+                        file.flush()  # so that a killed download resumes from here
                         self._meter.update(package, file.tell())
                         if file.tell() > package.size or self.cancelled.is_set():
                             break
