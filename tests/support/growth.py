@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-import cProfile
+import sys
 from collections.abc import Callable
-from types import CodeType
+from types import FrameType
+from typing import Any
 
 
 def calls(action: Callable[[], object], name: str = "") -> int:
     """Return how many functions an action calls in this thread; with `name`, only those of exactly that name."""
-    profile = cProfile.Profile()
-    profile.runcall(action)
-    return sum(entry.callcount for entry in profile.getstats() if name in ("", _name_of(entry.code)))
+    count = 0
 
+    def note_call(frame: FrameType, event: str, builtin: Any) -> None:
+        nonlocal count
+        if event == "call":
+            count += name in ("", frame.f_code.co_name)
+        elif event == "c_call":
+            count += not name or name == f"{builtin.__module__}.{builtin.__name__}"
 
-def _name_of(code: CodeType | str) -> str:
-    """Return a function's name. The profiler describes a built-in as `<built-in method builtins.any>`."""
-    return code.removesuffix(">").rpartition(" ")[2] if isinstance(code, str) else code.co_name
+    sys.setprofile(note_call)  # cProfile would count the calls of every thread
+    try:
+        action()
+    finally:
+        sys.setprofile(None)
+    return count
