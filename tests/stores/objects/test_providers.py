@@ -11,6 +11,7 @@ from dataclasses import replace
 from threading import Barrier
 
 import pytest
+from pydantic import SecretStr
 
 from tests.stores.objects.buckets import made, on_seaweed
 from tests.stores.objects.contract_objects import fetched, put
@@ -19,6 +20,8 @@ from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.s3_providers import DOMAINS, error, forward_signed, stand_in
 from tests.support.wait import run_program
 from tiering import errors
+from tiering.query.stores import duck
+from tiering.query.stores.bucket_files import BucketFiles
 from tiering.query.stores.duck import hash_object
 from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.objects.backups import require_backup_capability
@@ -147,6 +150,28 @@ def test_probe_names_the_missing_capability(location, capability, word, answer):
         probe_bucket(replace(location, endpoint_url=url), hash_object)
     assert list(location.versions()) == [], "no backup or mirror sees a leftover"
     assert len(list(location.list(TEMPORARY))) == (capability == "deletes")
+
+
+@pytest.mark.parametrize("reader", ["httpfs", "own client"])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"secret_key": SecretStr("mistyped")}, errors.AccessDenied),
+        ({"access_key": SecretStr("unknown")}, errors.AccessDenied),
+        ({"endpoint_url": "http://127.0.0.1:1", "timeout_seconds": 1}, errors.StoreUnavailable),
+    ],
+)
+def test_a_query_retries_an_outage_but_not_a_wrong_key(location, reader, change, expected):
+    key = "(HTTP 403 Forbidden).parquet"  # the name must not be taken for the answer
+    put(location, key, b"rows")
+    store = replace(location, **change)
+    with duck.duckdb_connection(store if reader == "httpfs" else None) as engine:
+        if reader == "own client":
+            engine.register_filesystem(BucketFiles(store))
+        with pytest.raises(expected) as caught, duck.map_stream_errors("read", "orders"):
+            duck.run_select(engine, f"FROM read_parquet('{store.location(key)}')").to_arrow_table()
+    assert "`tiering doctor`" in caught.value.hint
+    assert "mistyped" not in str(caught.value)
 
 
 @pytest.mark.slow

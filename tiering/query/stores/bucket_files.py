@@ -21,15 +21,16 @@ from tiering.stores.ports import Bucket
 
 
 @contextmanager
-def _as_connection_error(path: str) -> Iterator[None]:
-    """Re-raise a TieringError as a ConnectionError with a message that `duck.map_errors` recognizes.
+def _as_os_error(path: str) -> Iterator[None]:
+    """Re-raise a TieringError as a PermissionError or ConnectionError, with a text that `duck.map_errors` recognizes.
 
     DuckDB passes on only the text of an exception.
     """
     try:
         yield
     except errors.TieringError as exc:
-        raise ConnectionError(f"HTTP request for '{path}': {exc.cause}") from exc
+        error_class = PermissionError if isinstance(exc, errors.AccessDenied) else ConnectionError
+        raise error_class(f"HTTP request for '{path}': {exc.cause}") from exc
 
 
 class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
@@ -49,7 +50,7 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         """Return an S3 object's size and modification time, in the format that fsspec expects."""
-        with _as_connection_error(path):
+        with _as_os_error(path):
             stat = self._stat(self._objects.key(path))
         return {"name": path, "type": "file", "size": stat.size, "modified": stat.modified_at}
 
@@ -83,7 +84,7 @@ class _OpenObject:
 
     def read(self, length: int) -> bytes:
         begin = self.tell()
-        with _as_connection_error(self._path):
+        with _as_os_error(self._path):
             data = self._objects.read_range(self._objects.key(self._path), begin, min(begin + length, self._size))
         self.seek(begin + len(data))
         return data

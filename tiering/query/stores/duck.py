@@ -76,12 +76,16 @@ _UNDEFINED_ARGUMENTS = {
 SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
 COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
 _STORE_HINT = "Check that the lake's store is running and accepts your credentials. `tiering doctor` tests both."
+_ACCESS_HINT = "Check that the lake's store accepts your credentials for reading. `tiering doctor` tests that."
 _GLACIER_HINT = "Run `tiering objects restore --dataset DATASET`. `tiering doctor` names the bucket's rule that did it."
 _MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering query`. {COMPACT_HINT}"
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
-_BUCKET_FILES_ERROR = re.compile(r"^[\w :]*ConnectionError: (HTTP request for .*)")
+_BUCKET_FILES_ERROR = re.compile(r"^[\w :]*(?P<kind>Connection|Permission)Error: (?P<request>HTTP request for .*)")
+
+_DENIED_REQUEST = re.compile(r"^HTTP Error: HTTP \w+ error .*\(HTTP 40[13]\b.*\)(\s+\w+: .*)?")
+"""httpfs's text for a denied request: the request, S3's reason if there is one, but not DuckDB's advice."""
 
 _ERROR_CLASSES: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
     (duckdb.HTTPException, errors.StoreUnavailable),
@@ -400,7 +404,12 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
             cause = "a Parquet file is in Glacier, although Tiering has not archived it"
             raise errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT) from exc
         if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
-            raise errors.StoreUnavailable(operation, subject, failed_request[1], _STORE_HINT) from None
+            if failed_request["kind"] == "Permission":
+                raise errors.AccessDenied(operation, subject, failed_request["request"], _ACCESS_HINT) from None
+            raise errors.StoreUnavailable(operation, subject, failed_request["request"], _STORE_HINT) from None
+        if denied_request := _DENIED_REQUEST.match(str(exc)):
+            cause = " ".join(denied_request[0].split()).removeprefix("HTTP Error: ").removesuffix(".")
+            raise errors.AccessDenied(operation, subject, cause, _ACCESS_HINT) from exc
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
         cause = " ".join(str(exc).split())
         if family is errors.StoreFull:
