@@ -192,3 +192,26 @@ def test_a_table_that_is_rewritten_during_the_search_is_read_again(shop):
     [certificate] = future.result().json["people"]
     assert {"place": "Shop.visits", "text": "1 value of column note"} in certificate["proof"]["hits"]
     assert shop.own(f"SELECT 1 FROM visits WHERE person = {FIRST_ID + 1}") == [], "the new row is erased too"
+
+
+@pytest.mark.slow
+def test_a_rerun_records_the_table_that_an_interrupted_erasure_had_dropped(shop):
+    for at in (COMPRESSED, HOT):
+        add_visits(shop, at, 40)
+    shop.move("visits", "hot-to-warm", "compress")
+    add_visits(shop, COMPRESSED, 40)
+    shop.move("visits", "hot-to-warm", "merge")  # this leaves the compressed table in the trash
+    # The table is dropped in one transaction and recorded in another. Only the second fails to commit.
+    shop.sql(
+        """CREATE FUNCTION public.fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''interrupted''; END';
+           CREATE CONSTRAINT TRIGGER fail AFTER UPDATE OF reclaimed_at ON tiering.trash INITIALLY DEFERRED
+           FOR EACH ROW EXECUTE FUNCTION public.fail()"""
+    )
+    assert erase(shop, 1).code == 1
+    shop.sql("DROP FUNCTION public.fail CASCADE")
+    assert shop.tiering("fsck", "--at", NOW).code == 3
+
+    assert erase(shop, 1).code == 0
+    shop.ok("fsck", "--at", NOW)
+    shop.twin(f"DELETE FROM visits WHERE person = {FIRST_ID + 1}")
+    shop.assert_same_answer("visits")

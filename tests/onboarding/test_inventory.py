@@ -1,6 +1,11 @@
 """A table is admitted only if all that surrounds it is known to be safe."""
 
+import secrets
+from contextlib import closing
+
+import psycopg2
 import pytest
+from psycopg2.extras import PhysicalReplicationConnection
 
 from tests.support.setups.application import OneTableApplication
 from tests.support.setups.few_datasets import without_mongo
@@ -11,7 +16,7 @@ from tiering.monitor.data import collect_obstacles
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.policy.inventory import TablePart
 from tiering.stores.postgres import inventory
-from tiering.stores.postgres.connection import fetch_value
+from tiering.stores.postgres.connection import execute, fetch_value
 
 pytestmark = pytest.mark.usefixtures("shared_connections")
 
@@ -215,3 +220,26 @@ def test_a_move_inspects_only_its_own_partition(fresh_settings, tmp_path):
     move_of_300, report_of_300 = (count_catalog_rows(300, partition) for partition in ("Shop.t_old", ""))
     assert move_of_300 - move_of_30 < 10 * 270
     assert report_of_300 < 15 * report_of_30
+
+
+@pytest.mark.slow
+def test_only_a_real_replica_needs_the_right_to_see_its_lag(fresh_settings, stack, tmp_path):
+    site = OneTableApplication.create(without_mongo(fresh_settings), tmp_path, "v int", "n")
+    role = f"mover_{secrets.token_hex(4)}"
+    site.sql(f'CREATE ROLE {role}; GRANT USAGE ON SCHEMA "Shop" TO {role}')
+
+    def find_obstacles_beside(application_name):
+        receiver = psycopg2.connect(
+            stack.postgres.url("postgres"),
+            connection_factory=PhysicalReplicationConnection,
+            application_name=application_name,
+        )
+        with closing(receiver), site.entered(), open_current_stores() as stores:
+            [dataset] = stores.policies.datasets
+            with stores.hot.transaction("inspect", "table") as connection:
+                execute(connection, f"SET LOCAL ROLE {role}")
+                return inventory.find_table_obstacles(connection, dataset, TablePart.ROWS, ["hidden lag"])
+
+    assert not find_obstacles_beside("tiering")  # the WAL archiver
+    [obstacle] = find_obstacles_beside("tiering_replica")
+    assert f"GRANT pg_read_all_stats TO {role}" in str(obstacle)
