@@ -13,6 +13,7 @@ import redis
 
 from tests.suites.installed import client_calls
 from tests.suites.installed.client_calls import COLD, COMPRESSED, NOW, WARM
+from tests.support.pythons import find_python
 from tests.support.setups.access_client import one_redis
 from tests.support.setups.installation import Installation
 from tests.support.sources import ROOT
@@ -27,8 +28,8 @@ def uv(*arguments):
     subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, timeout=900)
 
 
-def create_environment(directory: Path, *requirements) -> Path:
-    uv("venv", "--python", sys.executable, directory)
+def create_environment(directory: Path, *requirements, python=sys.executable) -> Path:
+    uv("venv", "--python", python, directory)
     uv("pip", "install", "--python", directory, *requirements)
     return directory
 
@@ -136,3 +137,12 @@ def test_an_extra_adds_its_calls(extras, wheel, site, full_answers, tmp_path):
     environment = create_environment(tmp_path, f"{wheel}[{extras}]", *oldest)
     answers = make_calls(environment, site, TIERING_TRACES=str("traces" in extras))
     assert answers == expected_with(extras.split(","), full_answers)
+
+
+@pytest.mark.parametrize(
+    "extras", ["documents", pytest.param("documents,arrow,calendars,cold", marks=pytest.mark.slow)]
+)
+def test_the_client_runs_on_a_newer_python_than_the_servers(extras, wheel, site, full_answers, tmp_path):
+    python = find_python("3.15") or pytest.skip("Python 3.15 is not installed here")
+    environment = create_environment(tmp_path, f"{wheel}[{extras}]", python=python)
+    assert make_calls(environment, site) == expected_with(extras.split(","), full_answers)

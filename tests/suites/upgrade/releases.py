@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import shutil
 import subprocess
 import sys
@@ -14,6 +13,8 @@ from typing import Any
 
 import pytest
 import yaml
+
+from tests.support.pythons import find_python
 
 PROJECT = Path(__file__).parents[3]
 HERE = Path(__file__).parent
@@ -65,16 +66,9 @@ def check_out(commit: str, *, with_benchmarks: bool = False) -> Path:
 
 def find_older_python() -> str:
     """Return a Python on which the releases up to 0.8.0 ran, and for which their servers have wheels."""
-    pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
-    directories = [*os.get_exec_path(), *sorted(pyenv.glob("versions/*/bin"))]
     for version in OLDER_PYTHONS:
-        for directory in directories:
-            if python := shutil.which(f"python{version}", path=directory):
-                # A shim of pyenv may fail, and what it runs depends on the working directory.
-                command = [python, "-c", "import sys; print(sys.executable)"]
-                done = subprocess.run(command, capture_output=True, text=True, check=False)
-                if done.returncode == 0:
-                    return done.stdout.strip()
+        if python := find_python(version):
+            return python
     pytest.fail("the earlier releases need Python 3.11, 3.12 or 3.13: install one, on PATH or with pyenv")
 
 
