@@ -152,26 +152,49 @@ def test_probe_names_the_missing_capability(location, capability, word, answer):
     assert len(list(location.list(TEMPORARY))) == (capability == "deletes")
 
 
-@pytest.mark.parametrize("reader", ["httpfs", "own client"])
-@pytest.mark.parametrize(
-    ("change", "expected"),
-    [
-        ({"secret_key": SecretStr("mistyped")}, errors.AccessDenied),
-        ({"access_key": SecretStr("unknown")}, errors.AccessDenied),
-        ({"endpoint_url": "http://127.0.0.1:1", "timeout_seconds": 1}, errors.StoreUnavailable),
-    ],
-)
-def test_a_query_retries_an_outage_but_not_a_wrong_key(location, reader, change, expected):
-    key = "(HTTP 403 Forbidden).parquet"  # the name must not be taken for the answer
-    put(location, key, b"rows")
-    store = replace(location, **change)
-    with duck.duckdb_connection(store if reader == "httpfs" else None) as engine:
-        if reader == "own client":
-            engine.register_filesystem(BucketFiles(store))
-        with pytest.raises(expected) as caught, duck.map_stream_errors("read", "orders"):
-            duck.run_select(engine, f"FROM read_parquet('{store.location(key)}')").to_arrow_table()
-    assert "`tiering doctor`" in caught.value.hint
-    assert "mistyped" not in str(caught.value)
+@pytest.fixture(params=["httpfs", "own client"])
+def read_error(request):
+    """Return a function that gives the error of a query, for each of the two ways in which DuckDB reads a bucket."""
+
+    def read(store, key):
+        with duck.duckdb_connection(store if request.param == "httpfs" else None) as engine:
+            if request.param == "own client":
+                engine.register_filesystem(BucketFiles(store))
+            with pytest.raises(errors.TieringError) as caught, duck.map_stream_errors("read", "orders"):
+                duck.run_select(engine, f"FROM read_parquet('{store.location(key)}')").to_arrow_table()
+        assert "Traceback" not in str(caught.value)
+        assert store.secret_key.get_secret_value() not in str(caught.value)
+        return caught.value
+
+    return read
+
+
+@pytest.mark.parametrize("field", ["access_key", "secret_key"])
+def test_a_query_with_a_wrong_key_is_not_worth_a_retry(location, read_error, field):
+    put(location, "orders.parquet", b"rows")
+    failure = read_error(replace(location, **{field: SecretStr("mistyped")}), "orders.parquet")
+    assert type(failure) is errors.AccessDenied
+    assert "accepts your credentials" in failure.hint
+
+
+def test_a_query_during_an_outage_is_worth_a_retry(location, read_error):
+    failure = read_error(replace(location, endpoint_url="http://127.0.0.1:1", timeout_seconds=1), "orders.parquet")
+    assert type(failure) is errors.StoreUnavailable
+    assert "is running" in failure.hint
+
+
+def test_a_query_recognizes_a_missing_file_whatever_its_name(location, read_error):
+    failure = read_error(location, "gone (HTTP 403 Forbidden).parquet")
+    assert type(failure) is errors.StoreUnavailable
+    assert duck.is_missing_file(failure)
+
+
+@pytest.mark.parametrize("code", ["InvalidObjectState", "ObjectNotInActiveTierError"])
+def test_a_query_does_not_blame_the_key_for_a_file_in_glacier(location, read_error, code):
+    put(location, "orders.parquet", b"rows" * 10)
+    refusal = error(403, code)
+    with http_proxy(location.endpoint_url, lambda request: refusal if request.method == "GET" else None) as url:
+        assert type(read_error(replace(location, endpoint_url=url), "orders.parquet")) is errors.InDeepArchive
 
 
 @pytest.mark.slow

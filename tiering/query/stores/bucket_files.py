@@ -7,6 +7,7 @@ restored to a directory.
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,16 +22,16 @@ from tiering.stores.ports import Bucket
 
 
 @contextmanager
-def _as_os_error(path: str) -> Iterator[None]:
-    """Re-raise a TieringError as a PermissionError or ConnectionError, with a text that `duck.map_errors` recognizes.
+def _as_connection_error(path: str) -> Iterator[None]:
+    """Re-raise a TieringError as a ConnectionError whose message is JSON, which `duck.map_errors` reads.
 
     DuckDB passes on only the text of an exception.
     """
     try:
         yield
     except errors.TieringError as exc:
-        error_class = PermissionError if isinstance(exc, errors.AccessDenied) else ConnectionError
-        raise error_class(f"HTTP request for '{path}': {exc.cause}") from exc
+        failure = {"kind": type(exc).__name__, "cause": f"HTTP request for '{path}': {exc.cause}", "hint": exc.hint}
+        raise ConnectionError(json.dumps(failure)) from exc
 
 
 class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
@@ -50,7 +51,7 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         """Return an S3 object's size and modification time, in the format that fsspec expects."""
-        with _as_os_error(path):
+        with _as_connection_error(path):
             stat = self._stat(self._objects.key(path))
         return {"name": path, "type": "file", "size": stat.size, "modified": stat.modified_at}
 
@@ -84,7 +85,7 @@ class _OpenObject:
 
     def read(self, length: int) -> bytes:
         begin = self.tell()
-        with _as_os_error(self._path):
+        with _as_connection_error(self._path):
             data = self._objects.read_range(self._objects.key(self._path), begin, min(begin + length, self._size))
         self.seek(begin + len(data))
         return data

@@ -82,10 +82,13 @@ _MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering q
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
-_BUCKET_FILES_ERROR = re.compile(r"^[\w :]*(?P<kind>Connection|Permission)Error: (?P<request>HTTP request for .*)")
+_BUCKET_FILES_ERROR = re.compile(r'^[\w :]*ConnectionError: (\{"kind": .*\})$', re.MULTILINE)
+"""DuckDB 1.5 starts its message with a Python exception, and DuckDB 2 ends it with one, after the traceback."""
 
-_DENIED_REQUEST = re.compile(r"^HTTP Error: HTTP \w+ error .*\(HTTP 40[13]\b.*\)(\s+\w+: .*)?")
-"""httpfs's text for a denied request: the request, S3's reason if there is one, but not DuckDB's advice."""
+_DENIED_REQUEST = re.compile(r"HTTP Error: (HTTP \w+ error .*\(HTTP 40[13]\b[\w ]*\)$(?:\s+\w+: .*)?)", re.MULTILINE)
+"""The text of httpfs for a denied request: the request, and S3's reason if there is one, but not DuckDB's advice."""
+
+_GLACIER_CODES = ("InvalidObjectState", "ObjectNotInActiveTierError")
 
 _ERROR_CLASSES: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
     (duckdb.HTTPException, errors.StoreUnavailable),
@@ -400,22 +403,31 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
     try:
         yield
     except duckdb.Error as exc:
-        if "InvalidObjectState" in str(exc):  # DuckDB's own text would blame the credentials
-            cause = "a Parquet file is in Glacier, although Tiering has not archived it"
-            raise errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT) from exc
-        if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
-            if failed_request["kind"] == "Permission":
-                raise errors.AccessDenied(operation, subject, failed_request["request"], _ACCESS_HINT) from None
-            raise errors.StoreUnavailable(operation, subject, failed_request["request"], _STORE_HINT) from None
-        if denied_request := _DENIED_REQUEST.match(str(exc)):
-            cause = " ".join(denied_request[0].split()).removeprefix("HTTP Error: ").removesuffix(".")
-            raise errors.AccessDenied(operation, subject, cause, _ACCESS_HINT) from exc
+        if failed_request := _describe_failed_request(operation, subject, str(exc)):
+            raise failed_request from None
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
         cause = " ".join(str(exc).split())
         if family is errors.StoreFull:
             hint = SCRATCH_HINT if "max_temp_directory_size" in cause else _MEMORY_HINT
             raise family(operation, subject, cause.partition(" Possible solutions")[0], hint) from exc
         raise family(operation, subject, cause, _STORE_HINT if "Could not connect" in cause else "") from exc
+
+
+def _describe_failed_request(operation: str, subject: str, message: str) -> errors.TieringError | None:
+    """Return the error for a request that failed in `BucketFiles` or was denied to httpfs, or None for other errors."""
+    if match := _BUCKET_FILES_ERROR.search(message):
+        failure = json.loads(match[1])
+        if failure["kind"] == errors.InDeepArchive.__name__:
+            return errors.InDeepArchive(operation, subject, failure["cause"], failure["hint"])
+        if failure["kind"] == errors.AccessDenied.__name__:
+            return errors.AccessDenied(operation, subject, failure["cause"], _ACCESS_HINT)
+        return errors.StoreUnavailable(operation, subject, failure["cause"], _STORE_HINT)
+    if any(code in message for code in _GLACIER_CODES):  # DuckDB's own text would blame the credentials
+        cause = "a Parquet file is in Glacier, although Tiering has not archived it"
+        return errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT)
+    if match := _DENIED_REQUEST.match(message):
+        return errors.AccessDenied(operation, subject, " ".join(match[1].split()).removesuffix("."), _ACCESS_HINT)
+    return None
 
 
 @contextmanager
