@@ -33,7 +33,11 @@ from tiering.embedded import scratch_mongo
 from tiering.embedded.ports import choose_port
 from tiering.launch import command_of
 from tiering.model.backup import StoreName
+from tiering.monitor.api import MINUTE_POLLS, POLL_SECONDS
 from tiering.monitor.jobs import HEARTBEAT_AGE_MAX
+from tiering.monitor.plan.alerts import BY_NAME
+from tiering.monitor.plan.notices import GATHER_SECONDS
+from tiering.monitor.runs import DEPLOYMENTS_SECONDS
 from tiering.policy.deployments import derive_deployments
 from tiering.policy.parser import parse_policies
 from tiering.stores.mongo.server.connection import with_database
@@ -56,6 +60,11 @@ SERVICES_ELSEWHERE = {
     "policy-watch": "DeploymentsOutdated, in test_with_prefect",
     "housekeeping": "no policy asks for it",
 }
+
+NOTIFICATION_SECONDS_MAX = (
+    DEPLOYMENTS_SECONDS + 2 * MINUTE_POLLS * POLL_SECONDS + BY_NAME["RunFailed"].for_seconds + GATHER_SECONDS + 60
+)
+"""The monitor's timers, and a margin. It may have listed the deployments while `up` was still creating them."""
 
 
 def write_full_policy():
@@ -223,7 +232,7 @@ def test_with_prefect(fresh_settings, redis_url, tmp_path, prefect):
             # ArchiveGap reports what makes the flow log-gaps fail.
             failed = {("RunFailed", job) for job in runs if job != "log-gaps/all"}
             assert site.job_alerts() == failed
-            site.wait_until(lambda: site.notified() >= failed, "the monitor's notifications")
+            site.wait_until(lambda: site.notified() >= failed, "the monitor's notifications", NOTIFICATION_SECONDS_MAX)
             site.complete(site.start_run("sweep/all"))
             assert site.job_alerts() == failed - {("RunFailed", "sweep/all")}
         finally:

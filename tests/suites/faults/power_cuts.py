@@ -114,9 +114,9 @@ class CrashableInstallation(Installation):
     def pids(self) -> list[int]:
         return [process.pid for process in self.processes()]
 
-    def wait_until(self, test: Callable[[], object], what: str) -> None:
+    def wait_until(self, test: Callable[[], object], what: str, idle_seconds_max: float = IDLE_SECONDS_MAX) -> None:
         """Like `wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
-        cause = WaitProgress(self.pids, idle_seconds_max=IDLE_SECONDS_MAX).wait(test)
+        cause = WaitProgress(self.pids, idle_seconds_max=idle_seconds_max).wait(test)
         assert not cause, f"{cause} while waiting for {what}"
 
     def install(self) -> None:
