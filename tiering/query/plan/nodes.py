@@ -204,4 +204,4 @@ def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
         return f"{literals.pop().copy_sign(Decimal(value)):f}" if len(literals) == 1 else None
     digits = (value["upper"] << 64) + value["lower"] if isinstance(value, dict) else value
     scale = (value_type.get("type_info") or {}).get("scale", 0)
-    return f"{Decimal(f'{digits}e-{scale}'):f}" if isinstance(digits, int) else None
+    return f"{Decimal(f'{digits}e-{scale}'):f}" if type(digits) is int else None  # `true` is no number

@@ -287,7 +287,17 @@ def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str
     """Parse SQL with DuckDB, and return the syntax tree, or a dict that describes the syntax error."""
     with map_errors("parse", "SQL"):
         ((tree,),) = connection.execute("SELECT json_serialize_sql($1::VARCHAR)", [statement]).fetchall()
-    return dict(json.loads(tree))
+    return dict(json.loads(tree, object_hook=None if IS_VERSION_1 else _if_as_case))
+
+
+def _if_as_case(node: dict[str, Any]) -> dict[str, Any]:
+    """Turn `if(a, b, c)` into CASE, as DuckDB 1.5's parser does, so that its result keeps the type of b and c."""
+    if node.get("class") != "FUNCTION" or node["function_name"].lower() != "if" or len(node["children"]) != 3:
+        return node
+    condition, value, other_value = node["children"]
+    checks = [{"when_expr": condition, "then_expr": value}]
+    place = {key: node[key] for key in ("alias", "query_location")}
+    return place | {"class": "CASE", "type": "CASE_EXPR", "case_checks": checks, "else_expr": other_value}
 
 
 def list_token_starts(statement: str) -> list[bytes]:
