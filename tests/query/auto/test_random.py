@@ -129,7 +129,7 @@ class Generator:
             f"SELECT id, label, {value} FROM mixed m {join} {where} ORDER BY id",
             f"WITH w (id, v) AS (SELECT id, {value} FROM mixed m {where}) "
             "SELECT v, count(*) FROM w GROUP BY v ORDER BY v",
-            f"SELECT id, {self.aggregate().replace('DISTINCT ', '')} {window} {frame}) FROM mixed m ORDER BY id",
+            f"SELECT id, {self.aggregate().replace('(DISTINCT ', '(')} {window} {frame}) FROM mixed m ORDER BY id",
             f"SELECT {value} FROM mixed m WHERE id < 9 UNION SELECT {value} FROM mixed m WHERE id > 230 ORDER BY 1",
         ])  # fmt: skip
 
