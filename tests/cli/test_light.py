@@ -14,6 +14,7 @@ from tests.support.commands import AT, Run, environment
 from tests.support.setups.few_datasets import write_policy
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
+from tiering.query.stores.duck import _extension_path
 from tiering.settings import Settings
 
 NEVER = {"prefect", "great_expectations", "pandas", "pyarrow", "pyiceberg", "duckdb", "sqlalchemy", "numpy", "numba"}
@@ -87,7 +88,8 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
         assert not packages(found) & {"great_expectations", "prefect"}
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
-    assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
+    assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo"}
+    assert ("botocore.session" in found) == (_extension_path("httpfs") is None), "without httpfs, botocore reads S3"
     # This one leaves objects of DuckDB to the garbage collector.
     assert "duckdb" in imported_by(tmp_path, fresh_settings, "query", "SELECT 1/0")
 
