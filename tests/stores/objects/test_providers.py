@@ -16,6 +16,7 @@ from pydantic import SecretStr
 from tests.stores.objects.buckets import made, on_seaweed
 from tests.stores.objects.contract_objects import fetched, put
 from tests.stores.objects.tutorial import LAKE_BACKUPS, Tutorial, under
+from tests.support.iceberg_reader import require_extension_wheels
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.s3_providers import DOMAINS, error, forward_signed, stand_in
 from tests.support.wait import run_program
@@ -143,6 +144,8 @@ def test_the_probe_finds_what_versioning_breaks_at_oss_and_at_google(settings, m
     ],
 )
 def test_probe_names_the_missing_capability(location, capability, word, answer):
+    if word == "duckdb":  # without httpfs, DuckDB sends no requests of its own
+        require_extension_wheels()
     with (
         http_proxy(location.endpoint_url, lambda request: answer if word in str(request) else None) as url,
         pytest.raises(errors.Unsupported, match=f"{capability} do not work"),
