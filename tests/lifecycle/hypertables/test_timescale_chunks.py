@@ -176,7 +176,9 @@ def test_the_draft_names_a_referenced_table_of_the_default_schema(site):
 
 
 def test_batches_that_a_scan_misses_stop_the_move(site):
-    site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET timescaledb.enable_columnarscan = off")
+    [(database,)] = site.sql("SELECT current_database()")
+    for name in ("enable_columnarscan", "debug_enable_columnarscan"):  # TimescaleDB 2.31 has renamed the setting
+        site.sql(f"ALTER DATABASE {database} SET timescaledb.{name} = off")
     site.create().ok("install")
     site.both(LATE_ROW.format("S1"))
     assert "metadata of the compressed chunks counts" in site.export().err
