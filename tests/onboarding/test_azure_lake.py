@@ -121,7 +121,7 @@ def test_messages_about_azure_name_neither_a_bucket_nor_s3(new_site, azurite, co
     new_site.configure(azure_connection_string=replace(azurite, key="d3Jvbmc=").login)
     refused = new_site.tiering("query", "SELECT sum(length(note)) FROM orders")
     assert refused.code == 1
-    assert "accepts your credentials" in " ".join(refused.err.split())
+    assert "Check the key or the SAS token" in " ".join(refused.err.split())
     assert " S3 " not in refused.err
 
 

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 
 from tests.support.iceberg_reader import require_extension_wheels
 from tiering import errors
-from tiering.query.stores.duck import _extension_path, create_probe, duckdb_connection, run_select
+from tiering.query.stores.duck import _extension_path, create_probe, duckdb_connection, map_errors, run_select
 from tiering.stores.objects.s3 import S3Objects
 
 pytestmark = pytest.mark.slow
@@ -49,6 +49,20 @@ def test_functions_keep_their_values_in_every_version() -> None:
     calls = "sqrt(2.25), sqrt('4'), sqrt(NULL), log(100), log(2, 8), isnan(acos('nan')), 1 / 0"
     with duckdb_connection(None) as engine:
         assert engine.execute(f"SELECT {calls}").fetchone() == (1.5, 2, None, 2, 3, True, float("inf"))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "InvalidObjectState",
+        'a\nConnectionError: {"kind": "timeout"}\nb',
+        'a\nConnectionError: {"kind": "x", "cause": "HTTP request for \\q", "hint": ""}\nb',
+    ],
+)
+def test_a_value_in_an_error_is_not_taken_for_a_failed_request(value: str) -> None:
+    refusal = pytest.raises(errors.PermanentError, match="Could not convert", check=lambda exc: not exc.hint)
+    with duckdb_connection(None) as engine, refusal, map_errors("query", "SQL"):
+        engine.execute("SELECT $1::int", [value])
 
 
 def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -177,7 +177,15 @@ def test_a_query_with_a_wrong_key_is_not_worth_a_retry(location, read_error, fie
     put(location, "orders.parquet", b"rows")
     failure = read_error(replace(location, **{field: SecretStr("mistyped")}), "orders.parquet")
     assert type(failure) is errors.AccessDenied
-    assert "accepts your credentials" in failure.hint
+    assert "TIERING_S3_SECRET_KEY" in failure.hint or "accepts your credentials" in failure.hint
+
+
+@pytest.mark.parametrize("read_error", ["own client"], indirect=True)  # httpfs never gets a renewable key
+def test_a_query_with_an_expired_key_says_how_to_renew_it(location, read_error):
+    put(location, "orders.parquet", b"rows" * 10)
+    refusal = error(400, "ExpiredToken")
+    with http_proxy(location.endpoint_url, lambda request: refusal if request.method == "GET" else None) as url:
+        assert "Renew the temporary keys" in read_error(replace(location, endpoint_url=url), "orders.parquet").hint
 
 
 def test_a_query_during_an_outage_is_worth_a_retry(location, read_error):

@@ -82,7 +82,12 @@ _MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering q
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
-_BUCKET_FILES_ERROR = re.compile(r'^[\w :]*ConnectionError: (\{"kind": .*\})$', re.MULTILINE)
+_JSON_TEXT = r'(?:[^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*'
+_BUCKET_FILES_ERROR = re.compile(
+    r"^[\w :]*ConnectionError: "
+    rf'(\{{"kind": "\w+", "cause": "HTTP request for {_JSON_TEXT}", "hint": "{_JSON_TEXT}"\}})$',
+    re.MULTILINE,
+)
 """DuckDB 1.5 starts its message with a Python exception, and DuckDB 2 ends it with one, after the traceback."""
 
 _DENIED_REQUEST = re.compile(r"HTTP Error: (HTTP \w+ error .*\(HTTP 40[13]\b[\w ]*\)$(?:\s+\w+: .*)?)", re.MULTILINE)
@@ -430,9 +435,12 @@ def _describe_failed_request(operation: str, subject: str, message: str) -> erro
         if failure["kind"] == errors.InDeepArchive.__name__:
             return errors.InDeepArchive(operation, subject, failure["cause"], failure["hint"])
         if failure["kind"] == errors.AccessDenied.__name__:
-            return errors.AccessDenied(operation, subject, failure["cause"], _ACCESS_HINT)
-        return errors.StoreUnavailable(operation, subject, failure["cause"], _STORE_HINT)
-    if any(code in message for code in _GLACIER_CODES):  # DuckDB's own text would blame the credentials
+            return errors.AccessDenied(operation, subject, failure["cause"], failure["hint"] or _ACCESS_HINT)
+        # An error without a class of its own, such as an expired temporary key, has a more useful hint.
+        hint = failure["hint"] if failure["kind"] == errors.PermanentError.__name__ else ""
+        return errors.StoreUnavailable(operation, subject, failure["cause"], hint or _STORE_HINT)
+    # DuckDB's own text would blame the credentials. Other errors may quote a value that looks like such a code.
+    if "HTTP Error: " in message and any(code in message for code in _GLACIER_CODES):
         cause = "a Parquet file is in Glacier, although Tiering has not archived it"
         return errors.InDeepArchive(operation, subject, cause, _GLACIER_HINT)
     if match := _DENIED_REQUEST.match(message):
