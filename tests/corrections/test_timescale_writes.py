@@ -50,9 +50,9 @@ def test_a_delete_in_every_segment_returns_the_space_also_if_it_fails(site):
     site.twin(f"DELETE FROM visits WHERE {ONE_MINUTE}")
     site.assert_equals_twin()
     size_after = site.size_bytes()
-    # Since TimescaleDB 2.32, the gap in the times makes the batches themselves much larger.
+    # Since TimescaleDB 2.32, the gap in the times makes the batches much larger, so compress the same rows afresh.
+    site.own("SELECT public.decompress_chunk(public.show_chunks('visits'))")
     site.compress()
-    site.sql('VACUUM FULL "Shop".visits')
     assert size_after < site.size_bytes() + 1.5 * size_before  # the old batches' space is free for reuse
 
 
