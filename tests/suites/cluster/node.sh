@@ -38,7 +38,8 @@ users: [{name: $1, user: {client-certificate: $PWD/pki/$1.crt, client-key: $PWD/
 END
 }
 if [ ! -e node.conf ]; then
-  openssl req -x509 -newkey rsa:2048 -nodes -keyout pki/ca.key -out pki/ca.crt -subj /CN=ca -days 30
+  openssl req -x509 -newkey rsa:2048 -nodes -keyout pki/ca.key -out pki/ca.crt -subj /CN=ca -days 30 \
+    -addext keyUsage=critical,digitalSignature,keyCertSign # as in a real cluster; Python requires it
   openssl genrsa -out pki/accounts.key 2048
   make_login admin /O=system:masters/CN=admin
   make_login node /O=system:nodes/CN=system:node:node
