@@ -10,15 +10,16 @@ from pydantic import SecretStr
 from redis import Redis
 
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
+from tests.support.servers.private_ca import issue_certificate
 from tests.support.setups.access_client import one_redis, run
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access.stores.cache.client import CacheClient
 from tiering.backup.stores.configuration import redis_settings
-from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.monitor.stores.facts import redis_facts
-from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.errors import connect_redis
+from tiering.stores.redis.slots import connect_master, read_topology
 from tiering.stores.redis.snapshot import _parse_key_counts, open_snapshot
 from tiering.stores.redis.topology import node_url
 
@@ -36,16 +37,13 @@ def count_keys(url):
 
 @pytest.mark.slow
 def test_cluster_with_private_ca_and_client_certificates_is_used_and_backed_up(tmp_path):
-    certificate = tmp_path / "crt"
-    key = tmp_path / "key"
-    for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
-        file.write_text(text)
+    authority, certificate = issue_certificate(tmp_path)
     port = choose_port(set())
-    files = ("--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file", certificate)
+    files = ("--tls-cert-file", certificate, "--tls-key-file", certificate, "--tls-ca-cert-file", authority)
     cluster = f"""--tls-port {port} --tls-cluster yes --cluster-enabled yes --cluster-port {choose_port({port})}
         --cluster-announce-hostname localhost --repl-diskless-sync-delay 0"""
-    stranger = f"rediss://127.0.0.1:{port}/0?ssl_certfile={certificate}&ssl_keyfile={key}"
-    url = SecretStr(f"{stranger}&ssl_ca_certs={certificate}")
+    stranger = f"rediss://127.0.0.1:{port}/0?ssl_certfile={certificate}&ssl_keyfile={certificate}"
+    url = SecretStr(f"{stranger}&ssl_ca_certs={authority}")
 
     async def write():
         cache = CacheClient(url)
@@ -58,6 +56,8 @@ def test_cluster_with_private_ca_and_client_certificates_is_used_and_backed_up(t
         run(write())
         (master,) = read_topology(url).masters
         assert (master.host, count_keys(node_url(url, master))) == ("localhost", 1)
+        with connect_master(url, master) as node, closing(connect_redis(url)) as cluster_client:
+            assert node.get("price") == cluster_client.get("price") == "1"
         with pytest.raises(errors.StoreUnavailable, match="certificate verify failed"):
             count_keys(SecretStr(stranger))
         with pytest.raises(errors.SettingsError, match="ssl_ca_certs"):

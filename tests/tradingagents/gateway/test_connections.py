@@ -14,9 +14,10 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 from pymongo.server_api import ServerApi
 
+from tests.support.servers.private_ca import issue_certificate
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.gateway import APP, BARS, STATE, GatewayWithTwin, read_count
-from tests.support.wait import run_program, wait_until
+from tests.support.wait import wait_until
 from tests.tradingagents.gateway.bars import ALL
 from tests.tradingagents.gateway.shapes import fill
 from tiering.settings import Settings
@@ -71,15 +72,13 @@ def test_an_unreadable_message_closes_only_its_connection(world: GatewayWithTwin
 
 
 def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
-    pem = tmp_path / "server.pem"
-    names = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]
-    run_program(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", pem, "-out", pem, *names])
-    options = [f"--tlsCertificateKeyFile={pem}", f"--tlsCAFile={pem}", "--tlsAllowConnectionsWithoutCertificates"]
+    authority, pem = issue_certificate(tmp_path)
+    options = [f"--tlsCertificateKeyFile={pem}", f"--tlsCAFile={authority}", "--tlsAllowConnectionsWithoutCertificates"]
     with standalone_mongo(tmp_path, "--tlsMode=preferTLS", *options) as plain:
-        url = SecretStr(f"{plain.get_secret_value()}&tls=true&tlsCAFile={pem}")
+        url = SecretStr(f"{plain.get_secret_value()}&tls=true&tlsCAFile={authority}")
         with (
             GatewayWithTwin(fresh_settings, url, tmp_path, has_only_originals=True) as world,
-            world.client(tls=True, tlsCAFile=str(pem)) as client,
+            world.client(tls=True, tlsCAFile=str(authority)) as client,
         ):
             world.server.admin.command("setParameter", tlsMode="requireTLS")
             fill(world.direct, 3, (BARS,))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from inspect import signature
 from typing import Any
 
 from pydantic import SecretStr
-from redis import Redis, RedisCluster
+from redis import Redis, RedisCluster, SSLConnection
 from redis.backoff import NoBackoff
 from redis.exceptions import (
     AuthenticationError,
@@ -20,6 +21,7 @@ from redis.retry import Retry
 
 from tiering import errors
 from tiering.stores.hints import SERVER_DOWN_HINT
+from tiering.stores.redis.tls import EXCLUDED_CHECKS
 from tiering.stores.redis.urls import parse_redis_url, url_of_node
 
 
@@ -76,11 +78,19 @@ def _is_cluster_node(node: Any) -> bool:
     return "cluster" in values or b"cluster" in values
 
 
+def tls_options(url: SecretStr) -> dict[str, Any]:
+    """Return the arguments with which redis-py accepts the same certificates as `tls_context`."""
+    name = "ssl_exclude_verify_flags"  # an application's older redis-py may lack it
+    if parse_redis_url(url).is_tls and name in signature(SSLConnection).parameters:
+        return {name: [EXCLUDED_CHECKS]}
+    return {}
+
+
 def _create_client(kind: Any, url: SecretStr, seconds: float, options: dict[str, Any]) -> Any:
     timeouts = {"socket_timeout": seconds, "socket_connect_timeout": seconds}
     defaults = {"decode_responses": True, "retry": Retry(NoBackoff(), 0)}
     try:
-        return kind.from_url(url.get_secret_value(), **(timeouts | defaults | options))
+        return kind.from_url(url.get_secret_value(), **(timeouts | defaults | tls_options(url) | options))
     except ValueError:  # its message may quote the URL with the password
         hint = "Write the URL as redis://:password@host:port/0."
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "the URL is malformed", hint) from None

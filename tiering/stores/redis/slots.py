@@ -19,7 +19,7 @@ from redis.retry import Retry
 
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
-from tiering.stores.redis.errors import connect_node, map_redis_errors
+from tiering.stores.redis.errors import connect_node, map_redis_errors, tls_options
 from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, cluster_nodes, node_url, own_node
 from tiering.stores.redis.urls import parse_redis_url
 
@@ -341,6 +341,7 @@ def connect_master(url: SecretStr, master: ClusterMaster) -> Iterator[Any]:
             max_connections=1,  # WAIT covers only the writes of its own connection
             socket_timeout=10,
             retry=Retry(NoBackoff(), 0),
+            **tls_options(url),
         )
         with closing(client):
             yield client

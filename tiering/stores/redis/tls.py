@@ -9,6 +9,12 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.stores.redis.urls import parse_redis_url
 
+EXCLUDED_CHECKS = ssl.VERIFY_X509_STRICT
+"""Unlike `redis-cli`, Python rejects a CA without a key usage, which is what `openssl req -x509` makes by default.
+
+The certificate's chain, validity and host name are still verified.
+"""
+
 
 def tls_context(url: SecretStr) -> ssl.SSLContext | None:
     """Create the TLS context for a `rediss://` URL. Return None for other URLs.
@@ -21,6 +27,7 @@ def tls_context(url: SecretStr) -> ssl.SSLContext | None:
         return None
     options = parts.options
     context = ssl.create_default_context()
+    context.verify_flags &= ~EXCLUDED_CHECKS
     try:
         if "ssl_ca_certs" in options or "ssl_ca_path" in options:
             context.load_verify_locations(options.get("ssl_ca_certs"), options.get("ssl_ca_path"))

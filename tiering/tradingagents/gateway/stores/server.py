@@ -125,6 +125,7 @@ class UpstreamServer:
         if not options.get("tls", options.get("ssl", "tlscafile" in options)):
             return None
         context = ssl.create_default_context(cafile=options.get("tlscafile"))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # like PyMongo, accept a CA without a key usage
         is_unverified = options.get("tlsinsecure") or options.get("tlsallowinvalidcertificates")
         context.check_hostname = not (is_unverified or options.get("tlsallowinvalidhostnames"))
         context.verify_mode = ssl.CERT_NONE if is_unverified else ssl.CERT_REQUIRED
