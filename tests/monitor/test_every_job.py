@@ -20,6 +20,7 @@ from pymongo import MongoClient
 
 import flows
 from deployments.runtime.services import NAMES
+from tasks.options import EFFECT
 from tests.monitor.watched import AGE_NOTES, LONG_AGO_DAYS, age_policy, list_alerts, poll_for_hours, watched_project
 from tests.suites.deployed.cases import Case
 from tests.suites.deployed.project import DeployedProject
@@ -60,6 +61,9 @@ SERVICES_ELSEWHERE = {
     "policy-watch": "DeploymentsOutdated, in test_with_prefect",
     "housekeeping": "no policy asks for it",
 }
+
+RETRIES_SECONDS_MAX = 2 * sum(EFFECT["retry_delay_seconds"])
+"""A task that fails at once does almost no work between its retries, whose pauses have jitter."""
 
 NOTIFICATION_SECONDS_MAX = (
     DEPLOYMENTS_SECONDS + 2 * MINUTE_POLLS * POLL_SECONDS + BY_NAME["RunFailed"].for_seconds + GATHER_SECONDS + 60
@@ -225,7 +229,9 @@ def test_with_prefect(fresh_settings, redis_url, tmp_path, prefect):
             site.run("up")
             runs = {job: site.start_run(job, **site.list_rejected_logins()) for job in choose_one_of_each(jobs)}
             site.wait_until(
-                lambda: all(site.state(run)["type"] not in ("SCHEDULED", *UNFINISHED) for run in runs.values()), "runs"
+                lambda: all(site.state(run)["type"] not in ("SCHEDULED", *UNFINISHED) for run in runs.values()),
+                "runs",
+                RETRIES_SECONDS_MAX,
             )
             states = {job: site.state(run) for job, run in runs.items()}
             assert {job: state["message"] for job, state in states.items() if state["type"] != "FAILED"} == {}
