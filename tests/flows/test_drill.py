@@ -28,12 +28,13 @@ from tests.support.setups.drill import DrillPlatform
 from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
-from tiering.backup.api import open_configured_catalogue
+from tiering.backup.api import backups_of, open_configured_catalogue
 from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.redis.take import take_redis_backup
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.erasure.api import reapply_erasures
 from tiering.errors import LeaseHeld
+from tiering.model.backup import StoreName
 from tiering.model.recovery import Incident
 from tiering.recovery import api
 from tiering.settings import Settings
@@ -48,7 +49,10 @@ def world() -> Iterator[DrillPlatform]:
     with open_small_platform() as opened:
         with opened.stores.hot.transaction("change", "readings") as connection:
             execute(connection, "ALTER TABLE public.readings ADD COLUMN remark text")
-        opened.beat_on(5)
+        # A search for the last good point needs several heartbeats in the archive, which lags on a busy machine.
+        needed_until = datetime.now(UTC) + timedelta(seconds=5)
+        backups = backups_of(opened.catalogue, StoreName.POSTGRESQL, "main", None)
+        wait_until(lambda: backups.window().ends >= needed_until, "the archived heartbeats")
         yield opened
 
 
