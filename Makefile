@@ -8,7 +8,7 @@ VENV := .venv
 STAMP := $(VENV)/.installed
 PY := $(VENV)/bin/python
 # The stack and the demo need only these extras. The other targets add the test tools and the benchmarks' peers.
-EXTRAS := embedded,demo,httpfs
+EXTRAS := embedded,demo
 TEST_EXTRAS := $(EXTRAS),azure,test,bench
 TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
@@ -52,7 +52,7 @@ OPTIONS ?=
 GB ?= 20
 DIR ?= /var/tmp
 ONLY ?=
-PURE := tests/test_tidy.py tests/test_doors.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/suites/upgrade/test_offered.py \
+PURE := tests/test_tidy.py tests/test_doors.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py \
   tests/suites/hints/test_commands.py tests/recovery/ranges/test_ranges.py \
   tests/test_hooks.py tests/test_selection.py tests/suites/guards/test_table.py tests/lifecycle/operations/test_declared.py tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
@@ -87,10 +87,11 @@ $(STAMP): pyproject.toml $(wildcard constraints.txt)
 	@bash infra/install.sh $(VENV) $(EXTRAS) $(or $(PYTHON),$(PYTHONS))
 	@pwd -P > $@
 
-# TPC-H's generator has no wheel for DuckDB 2, so it gets its own DuckDB, which `make newest` uses too.
+# The extensions that tests and benchmarks use have no wheels for DuckDB 2.0.1, so they get a DuckDB of their own.
 $(TEST_STAMP): $(STAMP)
 	@bash infra/install.sh $(VENV) $(TEST_EXTRAS)
-	@$(PY) -m pip install --quiet --upgrade --no-deps --target .venv/tpch duckdb==1.5.5 duckdb-extension-tpch==1.5.5
+	@$(PY) -m pip install --quiet --upgrade --no-deps --target .venv/duckdb-extensions duckdb==1.5.5 \
+	  duckdb-extension-{avro,httpfs,iceberg,postgres-scanner,tpch}==1.5.5
 	@touch $@
 
 moved:
@@ -115,7 +116,7 @@ check: $(TEST_STAMP) ## check format, lint, types, structure and the site, and r
 	echo "== imports"; $(VENV)/bin/lint-imports --no-cache --no-logo
 	echo "== mypy"; $(PY) -m mypy
 	echo "== the manual's site"; $(PY) -m mkdocs build --strict
-	echo "== structure, pure tests and compatibility with earlier releases"
+	echo "== structure and pure tests"
 	$(PY) -m pytest -q $(SKIPS) $(PURE)
 
 docs: $(TEST_STAMP) ## regenerate the references of commands and settings from the code, and prefect.yaml from the policy
@@ -196,12 +197,11 @@ matrix: $(TEST_STAMP) ## test against every server version installed here; write
 	$(PY) -m tests.suites.matrix
 
 # Installs the project into build/TARGET with these arguments of `uv pip install`, and runs the tests and the demo there.
-# The wheels of DuckDB's extensions are left out, because each of them requires one version of DuckDB.
 define TEST_VERSIONS
 export NUMBA_CACHE_DIR="$$PWD/build/$@/numba"
 $(PY) -m uv venv --quiet --clear --python $(PY) build/$@
-$(PY) -m uv pip install --quiet --python build/$@ -e '.[embedded,demo,test]' --excludes <(grep -oE '^duckdb-extension-[a-z-]+' constraints.txt) $(1)
-$(PY) -m uv pip freeze --quiet --python build/$@ | grep -E '^(prefect|duckdb|duckdb-extension-httpfs)=='
+$(PY) -m uv pip install --quiet --python build/$@ -e '.[embedded,demo,test]' $(1)
+$(PY) -m uv pip freeze --quiet --python build/$@ | grep -E '^(prefect|duckdb)=='
 build/$@/bin/python -m tiering.kernels
 pwd -P > build/$@/.installed && touch build/$@/.installed-tests
 $(MAKE) --no-print-directory VENV=build/$@ test $(if $(T),,demo)

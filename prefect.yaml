@@ -256,15 +256,6 @@ deployments:
     schedules:
       - {cron: "15 * * * *", timezone: UTC, slug: placement-all-hourly}
 
-  - name: on-demand
-    description: Updates a table's rows, including moved rows. Set `assignments` and `where`, and turn off `dry_run`.
-    tags: [tiering, lifecycle, update]
-    entrypoint: flows.update.update
-    parameters: {dataset: market_bars, assignments: [], where: '', reason: '', max_rows: null, dry_run: true, at: null, fire: null, suppress: null, skipped_rows: null}
-    work_pool: *work_pool
-    concurrency_limit: *one_at_a_time
-    schedules: []
-
   - name: all
     description: Combines small Parquet files on S3, so that Iceberg readers have fewer files to open.
     tags: [tiering, lifecycle, compact]
@@ -408,7 +399,7 @@ deployments:
     description: Recovers to a point in time, and can replace production data. Waits for your approval before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.drill.recover
-    parameters: {to: latest, into: {}, timeline: null, incident: complete_outage, cluster: '', stores: null, check: null, directory: recovered, sessions: true}
+    parameters: {to: latest, into: {}, timeline: null, incident: complete_outage, cluster: '', stores: null, check: null, directory: recovered, sessions: false}
     work_pool: *work_pool
     concurrency_limit: null
     schedules: []
@@ -417,7 +408,7 @@ deployments:
     description: Gets rows back after a mistaken DELETE, UPDATE or DROP. Waits for your approval before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.repair.repair
-    parameters: {table: '', to: null, where: '', replace: false, columns: null, into: '', collection: false, reason: '', insert_missing: false, fire: null, suppress: null, same_rows: false, keep_hours: null}
+    parameters: {table: '', to: null, replace: false, columns: null, into: '', collection: false, reason: '', insert_missing: false, fire: null, suppress: null, same_rows: false, keep_hours: null}
     work_pool: *work_pool
     concurrency_limit: null
     schedules: []
@@ -657,7 +648,6 @@ generated:
   flows.sweep.sweep/all: 0821c9 a49703 054430 dda446 809c68 44f361
   flows.reconcile.reconcile/all: d1425d ca09ee f43ab7 dda446 809c68 4f53cd
   flows.placement.placement/all: 430f72 10f39c 40bf61 dda446 809c68 2d9874
-  flows.update.update/on-demand: ee19b6 548c3d bad751 dda446 809c68 4f53cd
   flows.compact.compact/all: 9f0819 23c46e 40bf61 dda446 809c68 19261f
   flows.scrub.scrub/all: 219427 dca058 72a0dc dda446 809c68 c95768
   flows.rehydrate.rehydrate/range: ed4a3f 9bcdf9 4c2088 dda446 809c68 4f53cd
@@ -672,8 +662,8 @@ generated:
   flows.backup.backup/lake-full: 6972cc e15cef 27b4b5 dda446 809c68 f911b0
   flows.backup.backup_retention/all: f38769 77875d 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 86c8fc a84cd4 9bff0c dda446 809c68 c18bd3
-  flows.drill.recover/on-demand: 73977b 886549 90d370 dda446 74234e 4f53cd
-  flows.repair.repair/on-demand: 88a94a 886549 d75da4 dda446 74234e 4f53cd
+  flows.drill.recover/on-demand: 73977b 886549 b496a8 dda446 74234e 4f53cd
+  flows.repair.repair/on-demand: 88a94a 886549 734c99 dda446 74234e 4f53cd
   flows.drill.dr_drill/tier-1: 80b1fd 4e494b 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: f362cf 4e494b 225a2a dda446 809c68 12b844
   flows.drill.dr_drill/tier-3: 35fdd2 4e494b 85dcc0 dda446 809c68 1f841c

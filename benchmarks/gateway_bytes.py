@@ -62,7 +62,9 @@ def settle_datasets(stores: Stores, at: datetime) -> None:
         while (plan := plan_moves(dataset, lifecycle.survey_dataset(stores, dataset)[0], at, at)).moves:
             carry_out(stores, lifecycle.begin_moves(stores, plan), at)
         compact_dataset(stores, dataset, OWNER)
-    policies = replace(stores.policies, undo_window=Span(), grace=Span(), backup_window=timedelta())
+    policies = replace(
+        stores.policies, undo_window=Span(), grace=Span(), restore_window=Span(), backup_window=timedelta()
+    )
     run_sweep(replace(stores, policies=policies), datetime.now(UTC), OWNER)
 
 

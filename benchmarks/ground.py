@@ -200,7 +200,7 @@ def lay_out(stores: Stores, dataset: Dataset) -> None:
 
 
 def reach(stores: Stores, dataset: Dataset, now: datetime) -> None:
-    """Load one minute of now: ages count from the newest row."""
+    """Load one minute of now. The releases that are compared count ages from the newest row."""
     install.prepare_units(stores, dataset, now)
     with stores.hot.transaction("load", "today") as connection:
         bars.load(connection, f"hot.{DATASET}", bars.Walk(0).chunk(now, 1))

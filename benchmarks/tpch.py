@@ -23,14 +23,14 @@ from benchmarks.growth.cost import cost
 from benchmarks.rows import Group, Row, at_most, lower
 from tests.support.setups.reporting import TPCH, ReportingInstallation, create_tpch, is_same_value, open_tpch
 from tiering.context import open_current_stores
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query import run_query
 from tiering.query.api import THREADS, query
 from tiering.query.postgres import api as postgres_engine
 from tiering.query.postgres.loading import QueryOptions
 from tiering.query.stores.duck import OFFLINE_CONFIG
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 DIFFERENT, DEFAULT, BESIDE_DUCKDB, POSTGRES = (
     f"tpch.{name}" for name in ("different_answers", "default_cpu_s", "beside_duckdb_cpu_s", "postgres_cpu_s")
@@ -127,7 +127,7 @@ def open_site(ground: BenchmarkContext, scale: float) -> Iterator[ReportingInsta
     with ReportingInstallation.open(ground.create("tpch"), ground.directory, workload, is_moved=False) as site:
         policy = site.directory / "deployments" / "policies.yaml"
         ages = "hot_to_warm: 6mo, compression: 1y, warm_to_cold: 3y"
-        policy.write_text(policy.read_text().replace(ages, "warm_to_cold: 1y"))
+        policy.write_text(policy.read_text().replace(ages, "warm_to_cold: 1y, age_from: newest_row"))
         for name in workload.datasets:
             site.move(name, "warm-to-cold")
         assert site.sql("SELECT tier, count(*) FROM tiering.unit GROUP BY 1") == [("cold", 10)]
@@ -172,7 +172,7 @@ def _read_default(stores: Stores, statement: str) -> list[tuple[object, ...]]:
 
 
 def _read_auto(stores: Stores, statement: str) -> list[tuple[object, ...]]:
-    options = QueryOptions(None, print, settings=read_sql_settings(stores.hot, stores.warm))
+    options = QueryOptions(None, print, times=fetch_database_times(stores.hot))
     rows = run_query(stores, statement, QueryEngine.AUTO, options).rows
     assert isinstance(rows, pa.Table)
     return _as_rows(rows)

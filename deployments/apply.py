@@ -98,7 +98,8 @@ def deploy(
 
     is_plain = definitions.is_plain_document(document)
     pools = plan.pool_changes()
-    removals = [*plan.removals(), *plan.limit_removals(former_limits())]
+    datasets = [dataset.name for dataset in load_policies(configured_policies()).datasets]
+    removals = [*plan.removals(), *plan.limit_removals(datasets)]
     if is_plain:
         deployments = plan.deployment_changes()
     else:
@@ -250,11 +251,6 @@ def lake_of(settings: dict[str, str]) -> str:
     bucket = settings.get("TIERING_LAKE_BUCKET", "tiering-lake")
     is_local = host in ("", "127.0.0.1", "localhost")
     return "" if is_local else f"{host}/{lake.removeprefix('s3://').rstrip('/') or bucket}"
-
-
-def former_limits() -> list[str]:
-    """Return the names of the concurrency limits that releases up to 0.3.0 created, one for each dataset."""
-    return [f"tiering-{dataset.name}" for dataset in load_policies(configured_policies()).datasets]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -22,7 +22,7 @@ from tiering.settings import read_text
 
 FILE = Path("deployments", "automations.yaml")
 SHIPPED = ("crash-runs-without-heartbeat", "crash-runs-that-never-beat", "start-abandoned-runs-again")
-"""The built-in automations that are restricted to Tiering's runs, even if read from an earlier release's file."""
+"""The built-in automations that are restricted to Tiering's runs, even if read from the project's own file."""
 
 
 def read_automations(project: Path) -> list[Entry]:

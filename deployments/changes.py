@@ -36,6 +36,7 @@ from tiering.launch import PROJECT, command_of
 from tiering.model import Policies
 from tiering.policy.reader import read_yaml
 from tiering.settings import read_text
+from tiering.upgrade.readers import prefect_objects
 
 CREATED = "created"
 CHANGED = "changed"
@@ -50,7 +51,7 @@ It lets a deploy notice that a user has deleted a deployment.
 """
 INVENTORY_MAX = 700
 """The maximum number of checksums in INVENTORY, because Prefect limits a variable to 5,000 characters."""
-SHIPPED_FILES = ("deployments/released.yaml", "prefect.yaml")
+SHIPPED_FILE = "prefect.yaml"
 COMMAND = shlex.join(command_of(ownership.ENGINE))
 
 
@@ -88,21 +89,21 @@ def deployment_name_of(entry: Entry) -> str:
 def shipped_slugs() -> dict[str, list[str]]:
     """Return the schedule slugs of each deployment in the prefect.yaml that Tiering ships.
 
-    Deployments that only earlier releases shipped are included, with no slugs.
+    A deployment of which only the checksums are known is included, with no slugs.
     """
-    releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
+    shipped = read_yaml(read_text(Path(PROJECT, SHIPPED_FILE))) or {}
     slugs = {}
     for entry in shipped.get("deployments") or []:
         slugs[key_of(entry)] = [schedule.get("slug") for schedule in entry.get("schedules") or []]
-    return {key: [] for release in releases.values() for key in release} | slugs
+    return {key: [] for key in released_checksums()} | slugs
 
 
 @cache
 def released_checksums() -> dict[str, list[str]]:
     """Return, for each deployment, the checksums of its definition in every released prefect.yaml."""
-    releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
+    shipped = read_yaml(read_text(Path(PROJECT, SHIPPED_FILE))) or {}
     by_key: dict[str, list[str]] = {}
-    for release in (*releases.values(), shipped.get(CHECKSUMS) or {}):
+    for release in (*prefect_objects.read_released_checksums(), shipped.get(CHECKSUMS) or {}):
         for key, checksums in release.items():
             by_key.setdefault(key, []).append(checksums)
     return by_key
@@ -125,7 +126,7 @@ class ServerSurvey:
         self.limits = {limit["name"]: limit for limit in server.read_all("v2/concurrency_limits")}
 
     def our_keys(self) -> set[str]:
-        """Return the keys of Tiering's deployments on the server, including unmarked ones from earlier releases."""
+        """Return the keys of Tiering's deployments on the server, including those without a mark."""
         return {
             key_of(deployment)
             for deployment in self.deployments.values()
@@ -234,7 +235,7 @@ class DeployPlan:
         if self.variables:
             variables["env"] = self.variables | (variables.get("env") or {})
         variables[TAG] = {
-            "version": 2,  # releases up to 0.3.0 wrote none
+            "version": 2,
             "deployment": entry["name"],
             "directory": self.installation.directory,
             "lake": self.installation.lake,
@@ -490,16 +491,14 @@ class DeployPlan:
             return [], []
         return [] if self.our_deployments else change("PATCH", path, ""), change("PATCH", path, value)
 
-    def limit_removals(self, names: list[str]) -> list[ServerChange]:
-        """Return the changes that delete the named concurrency limits, when upgrading from a release that created them.
+    def limit_removals(self, datasets: list[str]) -> list[ServerChange]:
+        """Return the changes that delete the concurrency limits of these datasets that are no longer used.
 
         Prefect offers no way to mark a limit as Tiering's. To be safe, a limit is kept if it appears after the upgrade,
         or if a user has changed it.
         """
-        if all("version" in (read_mark(deployment) or {}) for deployment in self.our_deployments.values()):
-            return []
         changes = []
-        for name in names:
+        for name in prefect_objects.list_obsolete_limits(map(read_mark, self.our_deployments.values()), datasets):
             if (limit := self.found.limits.get(name)) and limit["limit"] == 1:
                 delete: Request = ("DELETE", f"/v2/concurrency_limits/{limit['id']}", None)
                 changes.append(ServerChange("concurrency limit", name, REMOVED, "no longer used", [delete]))

@@ -35,6 +35,7 @@ from tiering.policy.reader import read_yaml
 from tiering.policy.schedules import Schedule
 from tiering.policy.usage import MONGODB, REDIS
 from tiering.settings import configured_policies, load_settings, read_policies, read_text, read_variables
+from tiering.upgrade.readers import prefect_objects
 
 FILE = "prefect.yaml"
 NAME = TAG = "tiering"
@@ -263,8 +264,8 @@ def _read_edits() -> FileEdits:
     """
     shipped_file = _read_document(Path(PROJECT, FILE))
     user_file = _read_document(Path(FILE))
-    released = read_yaml(read_text(Path(PROJECT, "deployments", "released.yaml")))
-    return find_edits(user_file or shipped_file, [*released.values(), shipped_file.get(CHECKSUMS) or {}])
+    released = prefect_objects.read_released_checksums()
+    return find_edits(user_file or shipped_file, [*released, shipped_file.get(CHECKSUMS) or {}])
 
 
 def _read_document(file: Path) -> Entry:

@@ -97,7 +97,7 @@ def find_differences(
 
 
 def _has_other_definition(entry: Entry, mark: Entry) -> bool:
-    if merge.APPLIED not in mark:  # releases up to 0.3.0 recorded nothing
+    if merge.APPLIED not in mark:  # `prefect deploy` leaves no mark
         return False
     applied = mark[merge.APPLIED]
     schedules = entry.get("schedules") or list(filter(None, [entry.get("schedule")]))

@@ -113,14 +113,11 @@ def last_applied(deployment: Entry, mark: Entry | None, released: Collection[str
     If the applied parameters or schedules are unknown, they are omitted from the result. Every difference between the
     definition and the server then counts as a user's edit.
 
-    Releases up to 0.3.0 and `prefect deploy` do not record what they applied. `released` holds the checksums of the
-    prefect.yaml files that Tiering has shipped. If the server's values match one of those files, they count as
-    unedited.
+    `prefect deploy` does not record what it applied. `released` holds the checksums of the prefect.yaml files that
+    Tiering has shipped. If the server's values match one of those files, they count as unedited.
     """
-    if mark and APPLIED in mark:
-        return dict(mark[APPLIED])
-    if mark:  # 0.3.0 applied the policy, which a shipped file says nothing about
-        return {}
+    if mark:
+        return dict(mark.get(APPLIED, {}))
 
     def is_released(key: str, value: object) -> bool:
         return any(checksums.split()[KEYS.index(key)] == checksum_of(value) for checksums in released)

@@ -9,9 +9,9 @@ mark records the deployment's name, installation and schedules. A user's copy of
 its mark, and so does not belong to Tiering. Schedules are changed one by one, because replacing them would lose their
 pauses.
 
-Deployments created by an earlier release or by `prefect deploy` have no mark. They are recognized by their content and
-then marked. `prefect deploy` also removes existing marks. Until Tiering's next deploy, the monitor then counts no late
-runs and starts no flows.
+Deployments created by `prefect deploy` have no mark. They are recognized by their content and then marked.
+`prefect deploy` also removes existing marks. Until Tiering's next deploy, the monitor then counts no late runs and
+starts no flows.
 
 Prefect's Secret blocks are read through the REST API, so that the library need not import Prefect.
 
@@ -31,14 +31,13 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from tiering.config.prefect_api import TAG, Entry, read_mark
+from tiering.upgrade.readers import prefect_objects
 
 ENGINE = "deployments.engine"
 DEFAULT_POOL = "local"
 SECOND_POOL = "tiering"
 POOL_DESCRIPTION = "Runs the flows of Tiering. Managed by `tiering deploy`."
 AUTOMATION_TAG = "managed-by-tiering"
-RELEASED_MESSAGE = re.compile(r"from the ledger; nothing is lost\.|for 5 minutes\. Its worker (has )?died")
-"""Recognises the automations that earlier Tiering releases created, by part of their state message."""
 SET_DIRECTORY = "prefect.deployments.steps.set_working_directory"
 
 
@@ -59,11 +58,11 @@ class InstallationIdentity:
 
 
 def is_our_pool(pool: Entry) -> bool:
-    """Return whether Tiering created this work pool. Earlier releases created only `local`, with no description."""
+    """Return whether Tiering created this work pool."""
     template = pool.get("base_job_template") or {}
     default = template.get("variables", {}).get("properties", {}).get("command", {}).get("default")
     has_engine = ENGINE in f"{template.get('job_configuration', {}).get('command')} {default}"
-    is_named = pool.get("description") == POOL_DESCRIPTION or pool["name"] == DEFAULT_POOL
+    is_named = pool.get("description") == POOL_DESCRIPTION or prefect_objects.is_released_pool(pool)
     return pool["type"] == "process" and has_engine and is_named
 
 
@@ -90,7 +89,7 @@ def is_our_unmarked_deployment(
 
     Args:
         definition: Tiering's definition of a deployment with the same name, or None.
-        is_shipped: Whether any Tiering release has shipped a deployment with this entrypoint and name.
+        is_shipped: Whether a shipped prefect.yaml has a deployment with this entrypoint and name.
     """
     loggers = str(((deployment.get("job_variables") or {}).get("env") or {}).get("PREFECT_LOGGING_EXTRA_LOGGERS", ""))
     logs_ours = TAG in re.findall(r"[\w.]+", loggers)
@@ -123,7 +122,7 @@ def is_our_automation(automation: Entry, definition: Entry) -> bool:
     """
     return (
         AUTOMATION_TAG in (automation.get("tags") or [])
-        or any(RELEASED_MESSAGE.search(action.get("message") or "") for action in automation["actions"])
+        or prefect_objects.is_released_automation(automation)
         or automation["description"] == definition["description"]
         and all(action in automation["actions"] for action in definition["actions"])
     )

@@ -1,10 +1,9 @@
 # The policy file: datasets, tier ages, retention, backups and recovery objectives.
 # Reference: docs/reference/policies.md. Check it with `tiering policies lint`; every flow and `tiering plan` also
-# validate it before anything moves. An installation from before 0.4 keeps policies-0.3.yaml until you edit this file
-# or set TIERING_SHIPPED_POLICY=0.4 (docs/upgrading.md).
+# validate it before anything moves.
 #
-# A unit's age is the calendar time, in UTC, from its end to the dataset's newest row (by time_column), or to the
-# current time if that is earlier. `6m` and `6mo` both mean six months; minutes are not accepted. `–` means never.
+# A unit's age is the calendar time, in UTC, from its end to the present.
+# `6m` and `6mo` both mean six months; minutes are not accepted. `–` means never.
 # The ages must be in this order: hot_to_warm <= compression <= warm_to_cold <= retention.
 # `retention: never` keeps data indefinitely.
 
@@ -228,6 +227,7 @@ datasets:
     class: news_data
     hot: mongodb
     warm: mongodb
+    late: accept  # crawlers and `tiering adopt` insert old documents
     time_column: publish_time
     key: [publish_time, _id]
     unit: 1d
@@ -239,6 +239,7 @@ datasets:
     class: social_data
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: publish_time
     key: [publish_time, _id]
     unit: 4h
@@ -257,6 +258,7 @@ datasets:
     class: social_data
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: ts
     key: [ts, _id]
     unit: 4h
@@ -267,6 +269,7 @@ datasets:
     class: analysis_results
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: created_at
     key: [created_at, _id]
     unit: 1d
@@ -278,6 +281,7 @@ datasets:
     class: analysis_results
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: created_at
     key: [created_at, _id]
     unit: 1d
@@ -296,6 +300,7 @@ datasets:
     class: analysis_results
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: created_at
     key: [created_at, _id]
     unit: 1d
@@ -309,6 +314,7 @@ datasets:
     class: analysis_results
     hot: mongodb
     warm: mongodb
+    late: accept
     time_column: created_at
     key: [created_at, _id]
     unit: 1d

@@ -107,7 +107,7 @@ def recover(
     stores: list[StoreName] | None = None,
     check: str | None = None,
     directory: str = "recovered",
-    sessions: bool = True,
+    sessions: bool = False,
 ) -> RecoveryOutcome | None:
     """Recover data stores to a point in time. The run shows its plan and waits for approval before it writes.
 

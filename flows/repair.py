@@ -19,7 +19,6 @@ from tiering.model.text import plural
 def repair(
     table: str = "",
     to: AwareDatetime | None = None,
-    where: str = "",
     replace: bool = False,
     columns: list[str] | None = None,
     into: str = "",
@@ -33,10 +32,11 @@ def repair(
 ) -> FlowResult | None:
     """Get rows back after a mistaken DELETE, UPDATE or DROP. The run shows the differences and pauses for approval.
 
+    To repair only some rows, use `tiering repair --where`. A condition may name a person, and Prefect would keep it.
+
     Args:
         table: The dataset to repair. You can also name any other table of your database, as `schema.table`.
         to: Take the rows from this time, just before the mistake. The time must include a time zone.
-        where: Repair only the rows that matched this SQL condition or MongoDB filter before the mistake.
         replace: Also reset changed rows to their earlier values. By default, only missing rows are inserted.
         columns: Compare and replace only these columns or top-level fields.
         into: Copy the recovered rows into a new table or collection with this name, and leave your table unchanged.
@@ -52,7 +52,7 @@ def repair(
     if not table or to is None:
         return failed(None, "set `table` to the table to repair, and `to` to a time before the mistake")
     request = RepairRequest(
-        table, to, where, replace, tuple(columns or ()), into, collection, reason,
+        table, to, "", replace, tuple(columns or ()), into, collection, reason,
         inserts_missing=insert_missing, fire=tuple(fire or ()), suppress=tuple(suppress or ()),
         trusts_keys=same_rows, keep_hours=keep_hours,
     )  # fmt: skip
@@ -69,4 +69,4 @@ def repair(
         report = after(compared).run(tasks.repair.put_rows_back, side_copy, actor).result
     tasks.repair.show_repair(report)
     summary = f"{report.verdict}: {plural(report.written_count, 'row')} written; approved by {approved_by}"
-    return conclude_run(FlowResult(summary, report.written_count, report.problems))
+    return conclude_run(FlowResult(summary, report.written_count, report.problems or report.omissions))

@@ -1,5 +1,5 @@
 # One image for the worker, services, installation job, CLI and Prefect server.
-#   docker build -f infra/Dockerfile -t tiering:0.9.0 .
+#   docker build -f infra/Dockerfile -t tiering:0.10.0 .
 # It runs as uid 10001 on a read-only root file system; only /tmp must be writable.
 ARG PYTHON=python:3.14.8-slim-bookworm
 
@@ -23,7 +23,7 @@ FROM base AS requirements
 ARG EXTRAS=
 WORKDIR /build
 COPY pyproject.toml constraints.txt infra/requirements.py ./
-RUN python requirements.py "httpfs,${EXTRAS}" > requirements.txt
+RUN python requirements.py "${EXTRAS}" > requirements.txt
 
 FROM base AS dependencies
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 \

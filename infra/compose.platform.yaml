@@ -14,7 +14,7 @@ services:
 
   # Joins the platform's network and publishes no port. Hot reads and writes need no other service of ours.
   tiering-gateway:
-    image: tiering:${TIERING_VERSION:-0.9.0}
+    image: tiering:${TIERING_VERSION:-0.10.0}
     profiles: [gateway]
     command: [tiering, gateway]
     networks: [default, platform]
@@ -28,7 +28,7 @@ services:
       TIERING_S3_SECRET_KEY:
       TIERING_LAKE:
       TIERING_LAKE_BUCKET:
-      TIERING_SHIPPED_POLICY:
+      TIERING_SHIPPED_POLICY: # read only by tiering/upgrade/
       TIERING_GATEWAY_RECALL_DOCUMENTS:
       TIERING_GATEWAY_RECALL_SECONDS:
     volumes: [/tmp, "../deployments/policies.yaml:/app/deployments/policies.yaml:ro"]

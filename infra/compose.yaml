@@ -32,7 +32,7 @@ x-redis: &redis
 x-health: &health {interval: 60s, timeout: 60s, retries: 2, start_period: 2m} # each check costs a CPU second
 
 x-app: &app
-  image: tiering:${TIERING_VERSION:-0.9.0}
+  image: tiering:${TIERING_VERSION:-0.10.0}
   profiles: [app]
   network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true
@@ -112,7 +112,7 @@ x-app: &app
     TIERING_HOT_PG_OPERATOR:
     TIERING_WARM_PG_OPERATOR:
     TIERING_REDIS_OPERATOR:
-    TIERING_SHIPPED_POLICY:
+    TIERING_SHIPPED_POLICY: # read only by tiering/upgrade/
     TIERING_S3_OWNER:
     TIERING_BACKUP_S3_OWNER:
     TIERING_GATEWAY_LISTEN:

@@ -33,7 +33,7 @@ create_environment() {
 # A virtual environment contains its own path, so it is created again if the project has moved.
 [ "$(cat "$venv/.installed" 2>/dev/null)" = "$(pwd -P)" ] || grep -qsF "$(pwd -P)/" "$venv/bin/activate" || rm -rf "$venv"
 python=$venv/bin/python
-# An earlier release may have made the environment with an older Python.
+# An existing environment may have a Python that is too old.
 "$python" -c "$is_supported" 2>/dev/null || create_environment "$@"
 
 echo "== installing .[$extras] into $venv with $("$python" -V) (a minute or less, once)"

@@ -45,7 +45,7 @@ CHECKOUT = Path(__file__).absolute().parents[1]
 POLICY = "deployments/policies.yaml"
 POLICY_COMPONENT = "infra/kubernetes/policy"
 POLICY_MOUNTS = ("/app/own-policy/", "/app/policy/")
-"""Where pods see a policy from a ConfigMap: with the component, and with the user's own patch up to release 0.7.0."""
+"""Where pods see a policy from a ConfigMap: with the component, and with a patch of the user's own."""
 
 LOCATION_NAMES = ("TIERING_BACKUP_DIR", "TIERING_BACKUP_S3_URL", "TIERING_BACKUP_BUCKET")
 BACKUP_LOCATION = (*LOCATION_NAMES, "TIERING_BACKUP_S3_")
@@ -71,7 +71,6 @@ def make_lines(places: dict[str, str]) -> dict[str, str]:
         "TIERING_MONITOR_LOGIN": f"tiering:{prefect}",
         **({"TIERING_MONITOR_URL": f"http://{places['monitor']}"} if "monitor" in places else {}),
         "TIERING_MONITOR_EXTERNAL_URL": f"http://{COMPOSE['monitor']}",  # in Kubernetes, through `kubectl port-forward`
-        "TIERING_SHIPPED_POLICY": "0.4",
         "TIERING_HOT_PG_URL": f"{database}/trading",
         "TIERING_WARM_PG_URL": f"{database}/trading",
         "TIERING_HOT_MONGO_URL": documents,

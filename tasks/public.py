@@ -174,7 +174,7 @@ def _move_due_units(
     steps: TaskSteps, members: Sequence[Dataset], rounds: Sequence[tuple[Transition, ...]], span: TimeRange
 ) -> RunReport:
     """Run the due moves within `span`. If another run is moving one of the time ranges, wait and try again."""
-    run = MoveRun(steps, includes=span.touches)
+    run = MoveRun(steps, includes=span.on_clock_of(members[0]).touches)
     pause_seconds = 1
     waited_seconds = 0
     while True:

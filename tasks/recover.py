@@ -51,7 +51,7 @@ def find_last_good_time(check: str) -> str | None:
 @task(name="plan recovery", task_run_name="plan", **ONCE)
 @watch_progress()
 def plan_recovery(
-    to: str, destinations: Destinations, timeline: int | None, cluster: str, with_sessions: bool = True
+    to: str, destinations: Destinations, timeline: int | None, cluster: str, with_sessions: bool = False
 ) -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     plan = recovery.api.plan_recovery(to, destinations.into, timeline, cluster, with_sessions)

@@ -131,13 +131,15 @@ def announce(run: FailoverRun) -> Switch:
 @watch_progress()
 def reconcile(done: Switch) -> Switch:
     """Correct Tiering's records to match the data in the new primary region. The task fails if that must be done
-    later.
+    later, or if moved rows are lost.
     """
     settings = load_settings()
     reconciled = regions.reconcile_region(
         settings, regions.read_region_policy(settings.policies), done.to, done.approved_by, log.info
     )
     problem = None if reconciled else f"run `tiering reconcile` in {done.to}"
+    if reconciled and reconciled.losses:
+        problem = reconciled.summary
     return failed_if(problem, replace(done, reconciled=reconciled))
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tiering.lifecycle import integrity
 from tiering.model import Plan, Receipt, Stay
 from tiering.model.space import SpaceUsage
-from tiering.model.text import Link, markdown, one_line, plural
+from tiering.model.text import Link, markdown, plural
 from tiering.settings import load_settings
 
 from .artifacts import ROWS_MAX, artifact_key, format_time_cell, publish_page, publish_table
@@ -105,7 +105,7 @@ def show_receipts(
 def show_quarantine(report: CheckpointReport) -> None:
     """Publish why a time range failed its data quality checks, with a link to the full result.
 
-    A report on personal data contains no sample rows.
+    It never has sample rows, because an erasure could not remove them from Prefect.
     """
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
     url = integrity.data_docs_url(load_settings(), integrity.result_page(unit))
@@ -121,7 +121,6 @@ def show_quarantine(report: CheckpointReport) -> None:
     for failure in report.failures:
         expectation, text, observed = map(markdown, (failure.expectation, failure.description, str(failure.observed)))
         lines += [f"## {expectation}", "", f"{text}. Observed: {observed}", ""]
-        lines += [*(f"    {one_line(sample)}" for sample in failure.samples), ""]
     lines += [
         f'To move it anyway: `tiering release {unit} --force --reason "…"`.',
         f"Or correct the rows and run `tiering release {unit}`. Tiering blocks writes to their table;",

@@ -9,7 +9,7 @@ from markdown import markdown
 from markdown_it import MarkdownIt
 
 from infra.site import commands_page, settings_page
-from infra.site.pages import adapt_layout, find_moved_sections, write_redirects
+from infra.site.pages import adapt_layout
 from tiering.settings import RecoverySettings
 
 ROOT = Path(__file__).parents[1]
@@ -113,19 +113,6 @@ def test_the_site_finds_the_blocks_that_github_finds():
     on_github = MarkdownIt().enable("table").render(page)
     blocks = re.compile(r"</?(?:ol|ul|li|pre|td)|c \| d")
     assert blocks.findall(on_site) == blocks.findall(on_github)
-
-
-def test_the_site_redirects_each_old_address_to_a_page(tmp_path):
-    moved = find_moved_sections("runbooks/restore")
-    assert moved["#recover-production"] == "../../handbook/restore/#recover-production"
-    assert find_moved_sections("README")["#guides"] == "./#handbook"
-    write_redirects(tmp_path)
-    assert '"../../reference/backups/#find-the-time"' in (tmp_path / "guides/repair/index.html").read_text()
-    assert 'href="../../reference/backups/#repairs"' in (tmp_path / "reference/repair/index.html").read_text()
-    for file in tmp_path.rglob("index.html"):
-        assert not (ROOT / "docs" / f"{file.parent.relative_to(tmp_path)}.md").exists(), "this would hide a page"
-        [address] = re.findall('href="([^"#]*)', file.read_text())
-        assert (ROOT / "docs" / f"{(file.parent / address).resolve().relative_to(tmp_path)}.md").is_file()
 
 
 def test_each_page_of_the_handbook_leads_to_the_next():

@@ -17,6 +17,8 @@ PLANTED = [
     ("tiering.lifecycle.planted", "tiering.access"),
     ("tiering.backup.planted", "tiering.lifecycle.integrity.marks"),
     ("tiering.cli.planted", "tiering.backup.plan.wal"),
+    ("tiering.upgrade.readers.planted", "tiering.stores.opening"),
+    ("tiering.cli.planted", "tiering.upgrade.steps"),
     ("tasks.planted", "tiering.recovery.probes"),
     ("tiering.monitor.planted", "tiering.tradingagents.gateway.api"),
     ("tiering.hooks.planted", "tiering.tradingagents.hooks"),

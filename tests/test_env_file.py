@@ -8,7 +8,8 @@ from dotenv import dotenv_values
 
 from tiering.config.env_file import save_variables
 from tiering.errors import SettingsError
-from tiering.settings import OWN_POLICIES, configured_policies, find_policies, load_settings
+from tiering.model.policy_files import DEPLOYED_POLICIES, OWN_POLICIES
+from tiering.settings import BUILT_IN_POLICIES, configured_policies, load_settings
 
 REQUIRED = "TIERING_HOT_PG_URL=postgresql://a\nTIERING_WARM_PG_URL=postgresql://a\nTIERING_S3_URL=http://a\n"
 
@@ -53,24 +54,19 @@ def test_the_warm_url_is_the_hot_one_by_default_also_after_a_new_password(projec
     [
         ("", None, "own"),
         ("", "copied", "own"),
-        ("", "edited", "default"),
-        ("TIERING_WARM_PG_URL=postgresql://a", None, "built in"),
-        ("TIERING_SHIPPED_POLICY=0.4", None, "built in"),
+        ("", "edited", "deployed"),
+        ("TIERING_WARM_PG_URL=postgresql://a", None, "own"),
+        ("TIERING_WARM_PG_URL=postgresql://a", "edited", "deployed"),
     ],
 )
-def test_policies_yaml_is_the_default_only_where_no_release_used_another_file(project, line, default_file, expected):
+def test_policies_yaml_is_the_default_unless_the_deployed_file_is_edited(project, line, default_file, expected):
     (project / ".env").write_text(f"TIERING_HOT_PG_URL=postgresql://a\nTIERING_S3_URL=http://a\n{line}\n")
-    default = Path("deployments/policies.yaml")
-    built_in = find_policies().parent
+    OWN_POLICIES.write_text("datasets: {}")
     if default_file:
-        default.parent.mkdir()
-        default.write_text((built_in / "policies-0.8.yaml").read_text() if default_file == "copied" else "datasets: {}")
+        DEPLOYED_POLICIES.parent.mkdir()
+        DEPLOYED_POLICIES.write_text(BUILT_IN_POLICIES.read_text() if default_file == "copied" else "datasets: {}")
     file = load_settings().policies
-    assert configured_policies() == file
-    if expected == "built in":
-        assert file.parent == built_in
-    else:
-        assert file == {"own": OWN_POLICIES, "default": default}[expected]
+    assert configured_policies() == file == {"own": OWN_POLICIES, "deployed": DEPLOYED_POLICIES}[expected]
 
 
 @pytest.mark.parametrize("value", ["postgresql://u:p%40$x@h/d?a=1&b=2", "/home/张 三/it's/lake", 'a"b#c'])

@@ -121,7 +121,7 @@ def test_shipped_policies_are_the_default_only_beside_an_env_file(
     # A user with a custom policy who runs from another directory must not lose data to the shipped ages.
     with pytest.raises(PolicyError, match="TIERING_POLICIES"):
         read_policies(load_settings().policies)
-    Path(".env").write_text("TIERING_SHIPPED_POLICY=0.4\n")
+    Path(".env").touch()
     assert read_policies(load_settings().policies) == Path(PROJECT, "deployments/policies.yaml").read_text()
     Path("deployments").mkdir()
     Path("deployments/policies.yaml").write_text("mine")

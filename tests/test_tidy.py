@@ -46,6 +46,9 @@ THIRD_PARTY = {
     **dict.fromkeys(TEST_CODE, (TEST_CODE, "it is not installed with the product")),
     "prefect_dask": (("tasks", *TEST_CODE), "choose the task runner in tasks/runner.py"),
 }
+PURE_READERS = tuple(
+    f"tiering.upgrade.readers.{name}" for name in ("released_", "retired_keys", "backups", "trading_platform")
+)
 VALUES = ("tiering.model", "tiering.errors")
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
@@ -57,6 +60,10 @@ OWN_TABLE_SQL = re.compile(
 )
 # These tables describe the database that they are in, which need not be the ledger's.
 NOT_LEDGER_TABLES = ("heartbeat", "hot_mark", "journal", "late_rule", "late_unit", "text_column")
+EARLIER_RELEASE = re.compile(
+    r"(?i)\b(earlier|older|previous|old|early|first) (Tiering )?releases?\b|\b(releases?|Tiering|before) (up to )?0\.\d"
+)
+KNOW_OLD_FORMATS = ("tiering/upgrade", "tiering/stores/ledger/migrations")
 FUNCTION_LINES_MAX = 70
 
 # An erasure is deletion on request and has no undo window. The embedded servers delete their own files: incomplete
@@ -68,6 +75,7 @@ MAY_DESTROY = (
     "stores",
     "tiering/backup/vault",
     "tiering/embedded",
+    "tiering/upgrade/stack",
 )
 
 # (rule, file, function) → why it may.
@@ -94,7 +102,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/cli/corrections.py", "delete"): "the delete has a trash",
     (
         "destroys",
-        "tiering/tradingagents/adoption/rederive.py",
+        "tiering/upgrade/adoption/rederive.py",
         "rederive_rows",
     ): "the delete has a trash",
     (
@@ -112,6 +120,7 @@ EXCEPTIONS = {
         "tiering/tradingagents/seed/removal.py",
         "_remove_tiered_rows",
     ): "the delete has a trash",
+    ("honest", "tests/recovery/test_planted_faults.py", "test_the_final_check_notices"): "it plants faults",
     ("destroys", "tiering/tradingagents/seed/removal.py", "_remove_state_rows"): "samples that can be generated again",
     ("destroys", "tiering/access/client.py", "delete"): "the delete has a trash",
     (
@@ -125,6 +134,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/lifecycle/untier/tables.py", "_seal_stage"): "the table of a killed run, after copying it",
     ("imports", "tiering/model/document_time.py", "_object_id_range"): "a value type, which only the driver can encode",
     ("ledger_sql", "tiering/stores/postgres/locks.py", "block_unit_changes"): "for DDL in a folder below the ledger",
+    ("pure", "tiering/upgrade/readers/released_history.py", ""): "the ledger's rows as values, without the ledger",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
     ("destroys", "tiering/backup/postgres/wal/keeper.py", "finish"): "the WAL that it staged, once that is archived",
     ("destroys", "tiering/backup/past/vault.py", "measure_clock_offset"): "the empty probe that it has just written",
@@ -150,6 +160,7 @@ EXCEPTIONS = {
     ("environment", "tiering/backup/stores/postgres/dump_programs.py", "_login_options"): "libpq's own variables",
     ("environment", "tiering/lifecycle/stores/table_rewrite.py", "_run_repack"): "libpq's own variables",
     ("environment", "tiering/config/proxies.py", "exempt_own_servers"): "the variables of every HTTP client",
+    ("environment", "tiering/config/libpq.py", "ignore_client_times"): "libpq reads these variables itself",
     ("environment", "tiering/cli/main.py", "main"): "sets a variable that NumPy reads on import",
     ("environment", "tiering/stores/objects/connection.py", "load_models"): "botocore's own variable",
     ("environment", "deployments/runtime/engine.py", "main"): "standard library only, for speed: where the socket is",
@@ -227,6 +238,8 @@ def imports(source: Source) -> Iterator[Finding]:
 
 def _is_pure(name: str) -> bool:
     parts = name.split(".")
+    if name.startswith(PURE_READERS):
+        return True
     return parts[0] == "tiering" and ("plan" in parts[2:] and parts[1] != "cli" or parts[1] == "policy")
 
 
@@ -354,8 +367,18 @@ def explains(source: Source) -> Iterator[Finding]:
             yield node.lineno, f"{node.name} has no docstring: what it does, in the imperative, and what it raises"
 
 
+def current(source: Source) -> Iterator[Finding]:
+    """Only upgrade/ and the ledger's migrations know about earlier releases."""
+    if source.within(*TEST_CODE, *KNOW_OLD_FORMATS):
+        return
+    for line, text in enumerate(source.text.splitlines(), 1):
+        if found := EARLIER_RELEASE.search(text):
+            yield line, f"{found[0]}: convert the old format in tiering/upgrade/, so that this code knows only one"
+
+
 RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
     imports, pure, environment, destroys, ledger_sql, thin, sizes, swallows, speaks, honest, independent, explains,
+    current,
 )  # fmt: skip
 
 
@@ -411,6 +434,7 @@ PLANTED = [
     (honest, "tests/a.py", "def test(monkeypatch):\n    monkeypatch.setattr(a, 'b', c)"),
     (independent, "tests/a.py", "from tests.cli.test_commands import run"),
     (independent, "benchmarks/a.py", "from tests.cli import test_commands"),
+    (current, "tiering/stores/a.py", "x = 1  # releases up to 0.4 wrote none"),
     (explains, "tiering/embedded/a.py", "x = 1"),
     (explains, "tiering/a.py", "'''A.'''\nclass A:\n    '''A.'''\n    def f(self): pass"),
 ]

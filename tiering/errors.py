@@ -148,6 +148,10 @@ class IncompatibleColumns(SchemaMismatch):
     """
 
 
+class UnfinishedChange(PermanentError):
+    """A read needs rows that an interrupted update, delete or undo has changed only in part."""
+
+
 class DuplicateRows(PermanentError):
     """The rows of a time range contain duplicates of values that must be unique.
 
@@ -175,7 +179,7 @@ class RowsRefused(PermanentError):
 
 
 class LedgerVersionMismatch(PermanentError):
-    """Tiering's metadata tables are from a newer release, or are from an older release and could not be migrated."""
+    """Tiering's metadata tables have a newer schema version than this program, or could not be migrated."""
 
 
 class StoreFull(PermanentError):

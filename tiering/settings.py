@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import re
 import threading
-from collections.abc import Collection
 from contextlib import closing
 from functools import lru_cache
 from pathlib import Path
@@ -29,13 +28,6 @@ from pydantic import (
 )
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from tiering.compat.shipped_policy import (
-    RELEASE_VARIABLE,
-    UNRECORDED_RELEASE,
-    is_released_policy,
-    policy_of_release,
-    recorded_release,
-)
 from tiering.config import aws, azure, prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
@@ -53,6 +45,8 @@ from tiering.model.buckets import (
 )
 from tiering.model.catalogs import parse_catalogs
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
+from tiering.model.policy_files import DEPLOYED_POLICIES, OWN_POLICIES, digest_policy
+from tiering.upgrade.readers.shipped_policy import find_recorded_policy
 
 LEDGER_HINT = (
     "PostgreSQL is needed even if all your data is in MongoDB: it holds the ledger, which records where moved "
@@ -64,7 +58,7 @@ LAKE_HINT = (
     "project. For an S3 server of your own, set TIERING_S3_URL."
 )
 ENV_FILE = Path(".env")
-OWN_POLICIES = Path("policies.yaml")
+BUILT_IN_POLICIES = Path(PROJECT, DEPLOYED_POLICIES)
 
 _CONFIG = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, defer_build=True)
 _building = threading.Lock()
@@ -437,18 +431,9 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         "base64. By default, the signing key is derived from the backup key.",
     )
     policies: Path = Field(
-        default=Path("deployments/policies.yaml"),
-        description="This setting is the path of the policy file. A new installation uses `policies.yaml` in the "
-        "project directory. See docs/reference/policies.md#which-policy-file-is-used.",
-    )
-    shipped_policy: str = Field(
-        default=UNRECORDED_RELEASE,
-        pattern=r"^0\.[34]$",
-        description="This setting selects the version of Tiering's built-in policy file, which applies as "
-        "long as you have neither copied nor edited that file. When Tiering first starts its own "
-        "servers, or when you run `infra/make_env.py`, this setting is written to `.env` as "
-        "`0.4`. Set the version of the built-in policy yourself for a new installation on your "
-        "own PostgreSQL, and in your application's own `.env`.",
+        default=DEPLOYED_POLICIES,
+        description="This setting is the path of the policy file. Without it, Tiering looks in the project "
+        "directory. See docs/reference/policies.md#which-policy-file-is-used.",
     )
     app_data_dir: Path | None = Field(
         default=None, description="To back up your application's files, set this to the directory that contains them."
@@ -487,7 +472,7 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
         default=None,
         description="The monitor requires this login, written as `user:password`. If you do not set a login, `tiering "
         "up` uses the login of the embedded Prefect server. With your own Prefect server, `tiering up` generates a "
-        "login and writes it to `.env`. A monitor that is started without any login does not require authentication.",
+        "login and writes it to `.env`. So does `tiering monitor`, which refuses to start if there is no `.env`.",
     )
     monitor_url: str | None = Field(
         default=None,
@@ -823,9 +808,8 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
 def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
     """Load Tiering's settings. Environment variables override `.env` (or `env_file`), which overrides `defaults`.
 
-    Without TIERING_POLICIES, `is_own_project` decides whether `policies.yaml` is the policy file. Otherwise, if no
-    policy file is present, the built-in policy is used, but only if the `.env` file exists. A user who runs Tiering
-    from the wrong directory therefore cannot lose data to the built-in retention periods.
+    Without TIERING_POLICIES, the policy file is that of `configured_policies`. The built-in policy is used only if the
+    `.env` file exists, so a user who runs Tiering from the wrong directory cannot lose data to its retention periods.
 
     Raises:
         SettingsError: A variable is missing or malformed. The message names the variable.
@@ -838,10 +822,10 @@ def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
         settings = settings.model_copy(update={"warm_pg_url": settings.hot_pg_url})
     if "TIERING_POLICIES" in given:
         return settings
-    if is_own_project(given):
-        return settings.model_copy(update={"policies": OWN_POLICIES})
-    file = find_policies() if (env_file or ENV_FILE).exists() else settings.policies
-    return settings.model_copy(update={"policies": policy_of_release(file, settings.shipped_policy)})
+    file = configured_policies(env_file)
+    if file.is_absolute() and not ((env_file or ENV_FILE).exists() or DEPLOYED_POLICIES.exists()):
+        file = DEPLOYED_POLICIES
+    return settings.model_copy(update={"policies": file})
 
 
 def with_lake(settings: Settings, lake: str) -> Settings:
@@ -855,38 +839,32 @@ def with_lake(settings: Settings, lake: str) -> Settings:
     return settings.model_copy(update={name: getattr(changed, name) for name in names})
 
 
-def is_own_project(variables: Collection[str], project: Path = Path()) -> bool:
-    """Return whether `policies.yaml` is the default policy file, given the names of the variables that are set.
-
-    Releases before 0.9 ignored that file, and required TIERING_WARM_PG_URL. An installation with that variable may
-    therefore depend on the built-in policy. For such installations, cli/project.py asks the database.
-    """
-    if "TIERING_HOT_PG_URL" not in variables or "TIERING_WARM_PG_URL" in variables or RELEASE_VARIABLE in variables:
-        return False
-    return not has_edited_default(project)
-
-
-def has_edited_default(project: Path = Path()) -> bool:
-    """Return whether the project has a `deployments/policies.yaml` of its own, which precedes `policies.yaml`."""
-    file: Path = project / Settings.model_fields["policies"].default
-    return file.exists() and not is_released_policy(file)
-
-
-def find_policies(project: Path = Path()) -> Path:
-    """Return the path of `deployments/policies.yaml` in `project` if it exists, or else of the built-in policy file."""
-    default: Path = Settings.model_fields["policies"].default
-    return project / default if (project / default).exists() else Path(PROJECT, default)
+def is_built_in_policy(file: Path) -> bool:
+    """Return whether a file has the built-in policy, ignoring comments and blank lines."""
+    return file.is_file() and digest_policy(file.read_bytes()) == digest_policy(BUILT_IN_POLICIES.read_bytes())
 
 
 def configured_policies(env_file: Path | None = None, project: Path = Path()) -> Path:
-    """Return the policy file that TIERING_POLICIES names, or else the default. No other setting is required."""
+    """Return the policy file, as docs/reference/policies.md#which-policy-file-is-used describes. It may not exist."""
     lines, exported = read_variables(env_file)
-    path = exported.get("TIERING_POLICIES") or lines.get("TIERING_POLICIES")
-    if path:
+    if path := exported.get("TIERING_POLICIES") or lines.get("TIERING_POLICIES"):
         return project / path
-    if is_own_project(lines | exported, project):
+    variables = lines | exported
+    if recorded_file := find_recorded_policy(variables, project):
+        return recorded_file
+    deployed_file = project / DEPLOYED_POLICIES
+    if deployed_file.exists() and not is_built_in_policy(deployed_file):
+        return deployed_file
+    # The built-in policy would create its tables in the user's own database.
+    has_own_database = variables.get("TIERING_HOT_PG_URL") and not variables.get("TIERING_WARM_PG_URL")
+    if has_own_database or (project / OWN_POLICIES).exists():
         return project / OWN_POLICIES
-    return policy_of_release(find_policies(project), recorded_release(lines | exported))
+    return deployed_file if deployed_file.exists() else BUILT_IN_POLICIES
+
+
+def export_policies(file: Path) -> None:
+    """Make `file` the policy of this process and of the processes that it starts."""
+    os.environ["TIERING_POLICIES"] = str(file)
 
 
 def read_policies(file: Path) -> str:
@@ -976,6 +954,15 @@ def _exported_variables() -> dict[str, str]:
     return {name.upper(): os.environ[name] for name in os.environ if name.upper().startswith(("TIERING_", "PREFECT_"))}
 
 
+def list_exported_credentials() -> list[str]:
+    """List the exported variables with which drivers and SDKs log in or find their way. They do not read `.env`."""
+    prefixes = ("AWS_", "AZURE_", "IDENTITY_", "MSI_", "KRB5", "PGBACKREST_", "PGSSL", "PGSERVICE", "PGPASS")
+    names = {"PGUSER", "PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"}
+    names |= {"HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"}
+    exported = [name for name, value in os.environ.items() if value]
+    return sorted(name for name in exported if name.startswith(prefixes) or name.upper() in names)
+
+
 def is_instance_metadata_disabled() -> bool:
     """Return whether AWS_EC2_METADATA_DISABLED stops botocore from asking EC2 for the machine's credentials."""
     return os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
@@ -987,8 +974,8 @@ def find_azure_login(account: str) -> azure.AzureLogin:
 
 
 def read_ca_bundle() -> str:
-    """Return the file of CA certificates that botocore takes from the environment; empty if there is none."""
-    return os.environ.get("AWS_CA_BUNDLE") or os.environ.get("REQUESTS_CA_BUNDLE", "")
+    """Return the file of CA certificates that `AWS_CA_BUNDLE` names; empty if there is none."""
+    return os.environ.get("AWS_CA_BUNDLE", "")
 
 
 def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[str, str]]:

@@ -27,5 +27,5 @@ jobs:
           path: ~/.cache/tiering
           key: servers-${{ hashFiles('tiering/embedded/install/locks/*.json') }}
       - run: make --keep-going lowest # includes `make oldest` and `make newest`
-      - run: make newest T=tests/query # a plain installation gets the newest DuckDB, without httpfs
+      - run: make newest T=tests/query # a plain installation gets the newest DuckDB
         if: ${{ !cancelled() }}

@@ -69,7 +69,7 @@ def opened_hourly(ground: BenchmarkContext, name: str) -> Iterator[tuple[Stores,
 
 
 def fill_hours(stores: Stores, counts: list[int], first: datetime) -> None:
-    """Insert so many documents into each hour, and one of now: ages count from the newest."""
+    """Insert so many documents into each hour, and one of now, which stays hot."""
     times = [first + hour * HOUR + timedelta(seconds=n) for hour, count in enumerate(counts) for n in range(count)]
     fields = {"symbol": "600519", "platform": "weibo", "score": 0.5, "post_count": 7}
     documents = [bson.encode({"_id": number, "ts": at, **fields}) for number, at in enumerate([*times, NOW])]

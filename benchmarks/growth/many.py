@@ -82,7 +82,7 @@ def run_files(ground: BenchmarkContext) -> Iterator[Row]:
         dataset = replace(dataset, unit=DAY, storage=dataset.storage[:1])
         stores = replace(stores, policies=replace(stores.policies, datasets=(dataset,)))
         counts = {OLD + timedelta(days=day): count for day, count in enumerate(unit_minutes(ground))}
-        fill_files(ground, stores, dataset, counts | {NOW: 1}, bytes(FILE_BYTES))  # ages count from the newest
+        fill_files(ground, stores, dataset, counts | {NOW: 1}, bytes(FILE_BYTES))
         move = partial(move_all, ground, stores, dataset, Transition.ARCHIVE)
         yield measure(ground, OF_FILES, move, f"{sum(counts.values()):,} files", "postgres")
     ground.drop(f"{NAME}_files")

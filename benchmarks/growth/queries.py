@@ -32,6 +32,7 @@ from tiering.query.api import query
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.object_checks import list_live_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.file import write_parquet
@@ -87,7 +88,10 @@ def compare(
 
 
 def ask_duckdb(stores: Stores, files: list[str], statement: str) -> int:
-    with closing(duck.duckdb_connection(stores.objects)) as engine:
+    with stores.warm.transaction("list", "lake files", read_only=True) as connection:
+        objects = list_live_objects(connection, DATASET)
+    with closing(duck.duckdb_connection()) as engine:
+        duck.add_lake_files(engine, stores, objects)
         answer = engine.execute(statement.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
         return int(answer.to_arrow_table().num_rows)
 

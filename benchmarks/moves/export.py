@@ -205,7 +205,7 @@ def _move_by_command(ground: BenchmarkContext) -> Found:
     policies.write_text(re.sub(rf"(\n  {DATASET}:.*?unit:) 1d", r"\1 1y", POLICIES.read_text(), flags=re.DOTALL))
     values = as_values(ground.create(name, BIG)) | {"policies": str(policies)}
     variables = {f"TIERING_{key.upper()}": value for key, value in values.items()} | {"PYTHONPATH": str(PROJECT)}
-    command = [sys.executable, "-c", COMMAND, "run", "warm-to-cold", f"--dataset={DATASET}", f"--at={NOW}", "--json"]
+    command = [sys.executable, "-c", COMMAND, "run", "to-cold", f"--dataset={DATASET}", f"--at={NOW}", "--json"]
     ground.settle()
     began = time.perf_counter()
     printed = subprocess.check_output(command, cwd=ground.directory, env=os.environ | variables)

@@ -34,6 +34,7 @@ from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.moves.export import find_rivet
 from benchmarks.rows import WITH_MONGO, Group, Row
 from benchmarks.world import PROJECT
+from tests.support import duckdb_extensions
 from tests.support.bson_torture import KEPT, document, element, int32
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Field, Kind, Policy, Span
@@ -288,16 +289,9 @@ def duckdb_errors(environment: dict[str, str], directory: Path) -> Answers:
 
 def duckdb_child(directory: Path) -> None:
     """Copy the tables of the database that the environment names; print table → error as JSON."""
-    import importlib.util
-
+    engine = duckdb_extensions.connect("postgres_scanner")
     import duckdb
 
-    spec = importlib.util.find_spec("duckdb_extension_postgres_scanner")
-    assert spec is not None, "install the bench extra"
-    assert spec.origin is not None, "install the bench extra"
-    place = Path(spec.origin).parent / "extensions" / f"v{duckdb.__version__}" / "postgres_scanner.duckdb_extension"
-    engine = duckdb.connect(config={"autoinstall_known_extensions": False})
-    engine.execute(f"LOAD '{place}'")
     engine.execute("SET TimeZone = 'UTC'")
     errors = {}
     for number in range(len(TABLES)):

@@ -23,7 +23,7 @@ def _move(context: BenchmarkContext, table: str) -> float:
     installation = Installation.configured(context.place(DATABASE), context.directory)
     (installation.directory / "deployments" / "policies.yaml").write_text(policy_text(table))
     installation.ok("install")
-    command = command_of("tiering.cli", "run", "warm-to-cold", "--dataset", table, "--at", NOW.isoformat(), "--json")
+    command = command_of("tiering.cli", "run", "to-cold", "--dataset", table, "--at", NOW.isoformat(), "--json")
     began = time.perf_counter()
     with installation.entered():
         output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout

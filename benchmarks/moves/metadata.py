@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import timedelta
 
-from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out, reach
+from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, flat
-from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
+from benchmarks.world import DATASET, DAY, begin, carry_out, opened
 from tiering.kernels import warm_up
 from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 from tiering.model import Receipt, Span, Transition, Unit
-from tiering.policy.spans import add_span, unit_bounds
+from tiering.policy.spans import unit_bounds
 
 DATABASE = "bench_metadata"
 UNITS = 8
@@ -52,9 +53,9 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         old = begin(stores, dataset, Transition.WARM_TO_COLD, most=2 * (UNITS - WARM_UNITS))
         carry_out(stores, old)
         ground.settle()
-        after = add_span(NOW, Span(months=12 * 10))
-        reach(stores, dataset, after)
-        expired = carry_out(stores, begin(stores, dataset, Transition.EXPIRE, after), after)
+        dataset = replace(dataset, policy=replace(dataset.policy, retention=Span(months=12 * 4)))
+        stores = replace(stores, policies=replace(stores.policies, datasets=(dataset,)))
+        expired = carry_out(stores, begin(stores, dataset, Transition.EXPIRE))
         cold = expired[: len(old)]
         warm = expired[len(old) :]
         note = f"the whole move, metadata only; median of {{}} units each of {sizes}"

@@ -29,7 +29,7 @@ def rows_to_lake(directory: str, servers: dict[str, int]) -> Found:
     from tests.support.setups.installation import NOW, Installation
 
     def move(dataset: str) -> int:
-        ran = Installation(directory).ok("run", "warm-to-cold", "--dataset", dataset, "--at", NOW, "--json")
+        ran = Installation(directory).ok("run", "to-cold", "--dataset", dataset, "--at", NOW, "--json")
         return sum(one["row_count"] for one in ran.json["receipts"] if one["transition"] == "warm-to-cold")
 
     move("tiny")

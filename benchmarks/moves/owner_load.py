@@ -87,7 +87,7 @@ def _measure_last(context: BenchmarkContext, site: Installation, project: Path, 
 
 
 def _to_lake(table: str) -> list[str]:
-    return ["run", "warm-to-cold", "--dataset", table, "--at", NOW.isoformat()]
+    return ["run", "to-cold", "--dataset", table, "--at", NOW.isoformat()]
 
 
 def _move(context: BenchmarkContext, table: str, project: Path = PROJECT, factor: int = 1) -> Cost:

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
+from tests.support import duckdb_extensions
+
 Found = dict[str, Any]
 
 
 def duckdb(environment: dict[str, str], table: str, out: str) -> Found:
     """DuckDB's own way from PostgreSQL to Parquet, with its defaults."""
-    import duckdb as engine
-
-    spec = importlib.util.find_spec("duckdb_extension_postgres_scanner")
-    assert spec is not None, "install the bench extra"
-    assert spec.origin is not None, "install the bench extra"
-    place = Path(spec.origin).parent / "extensions" / f"v{engine.__version__}" / "postgres_scanner.duckdb_extension"
     os.environ.update(environment)  # its libpq reads the password from here
-    connection = engine.connect(config={"autoinstall_known_extensions": False})
-    connection.execute(f"LOAD '{place}'")
+    connection = duckdb_extensions.connect("postgres_scanner")
     schema, name = table.split(".")
     began = time.perf_counter()
     (rows,) = connection.execute(

@@ -40,7 +40,7 @@ def _move(site: Installation) -> tuple[dict[str, Any], int]:
     sizes = []
     with ThreadPoolExecutor(1) as pool, closing(psycopg2.connect(site.setting("hot_pg_url"))) as connection:
         connection.autocommit = True
-        run = pool.submit(site.ok, "run", "warm-to-cold", "--at", NOW, "--json")
+        run = pool.submit(site.ok, "run", "to-cold", "--at", NOW, "--json")
         cursor = connection.cursor()
         while wait([run], 0.2).not_done:
             cursor.execute(SIZE)
@@ -55,7 +55,7 @@ def _estimate_names(table: str) -> tuple[str, ...]:
 def compare_estimates(table: str, context: BenchmarkContext) -> Iterator[Row]:
     with _open_site(context, table) as site:
         estimates = {
-            "init": site.ok("init", table, "--after", "6mo", "--force", "--at", NOW, "--json").json["sources"][0],
+            "init": site.ok("init", table, "--older-than", "6mo", "--force", "--at", NOW, "--json").json["sources"][0],
             "plan": site.ok("plan", "--at", NOW, "--json").json["space"],
         }
         [(first_bytes, lsn)] = site.sql(f"{SIZE}, pg_current_wal_insert_lsn()")

@@ -61,7 +61,7 @@ def _round_trip(context: BenchmarkContext, totals: Mapping[int, int]) -> tuple[f
     site.sql(FILL, (list(totals), list(totals.values())))
     (expected,) = site.sql(SUM)
     site.ok("install")
-    _run_command(context, peaks, "run", "warm-to-cold", "--dataset", "wide", "--at", NOW.isoformat())
+    _run_command(context, peaks, "run", "to-cold", "--dataset", "wide", "--at", NOW.isoformat())
     assert site.sql("SELECT tier::text, row_count FROM tiering.unit") == [("cold", expected[0] - 1)]
     assert _run_command(context, peaks, "query", SUM)["rows"] == [list(expected)]
     _run_command(context, peaks, "untier", "wide")

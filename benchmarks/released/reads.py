@@ -85,7 +85,8 @@ def _open_join(ground: BenchmarkContext, stack: ExitStack, project: Path) -> Cal
     site.sql(TABLES)
     command = [sys.executable, "-P", "-c", COMMAND]
     options = {"cwd": directory, "env": os.environ | {"PYTHONPATH": str(project)}, "stdout": subprocess.DEVNULL}
-    for words in (["install"], ["run", "warm-to-cold"]):
+    has_current_names = (project / "tiering/cli/lifecycle/transitions.py").exists()
+    for words in (["install"], ["run", "to-cold" if has_current_names else "warm-to-cold"]):
         subprocess.run([*command, *words, "--at", NOW.isoformat()], check=True, **options)
     assert site.sql("SELECT count(*) FROM orders") == [(ORDERS // 4,)]
     site.sql("VACUUM ANALYZE orders, customers")

@@ -33,7 +33,7 @@ def play(demo: Demo) -> None:
     report = DemoReport()
     source = _load_data(demo)
     before, with_late = _run_transitions(demo, expected, report)
-    later = demo.now + timedelta(days=3)  # past the undo window and the grace period
+    later = demo.now + timedelta(days=38)  # past the undo window, the restore window and the grace period
     for dataset in demo.stores.policies.datasets:  # years expired in one run, which is unusual but intended
         accept_expiries(demo.stores, dataset, "demo")
     _run_wave(demo, report, [("sweep", "all")], later)

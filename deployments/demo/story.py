@@ -137,6 +137,8 @@ def _copy_project(demo_dir: Path, names: Collection[str] | None) -> None:
     """
     for file in (bringup.PROJECT / "deployments").glob("*.yaml"):
         shutil.copy(file, demo_dir / "deployments")
+    with (demo_dir / "deployments" / "policies.yaml").open("a", encoding="utf-8") as policy:
+        policy.write("\nage_from: newest_row  # the S&P 500 bars end in 2018\n")
     project = yaml.safe_load((bringup.PROJECT / "prefect.yaml").read_text(encoding="utf-8"))
     project["deployments"] = [
         entry | {"schedules": []}

@@ -47,10 +47,9 @@ from deployments.runtime.prefect_settings import (
 from deployments.runtime.service_status import read_statuses
 from deployments.runtime.services import STANDBY_VARIABLE
 from tiering import launch
-from tiering.backup import back_up_migrated, sources_of
+from tiering.backup import sources_of
 from tiering.config.prefect_api import URL, PrefectServer, ui_address
 from tiering.config.proxies import exempt_own_servers
-from tiering.context import load_policies
 from tiering.embedded import (
     SERVICES,
     Report,
@@ -77,14 +76,16 @@ from tiering.errors import PolicyError, SettingsError, TransientError
 from tiering.model.backup import StoreName
 from tiering.policy.backups import parse_strategy
 from tiering.settings import configured_policies, load_prefect_server, load_settings, read_policies, read_variables
+from tiering.upgrade.stack import leftovers
+from tiering.upgrade.stack.first_backup import back_up_migrated
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
 FORK_SERVER = "resident"
 # Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
 PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
-# The background services and the servers that each uses. If one of those is external, the user runs the service
-# unless the policy has `automatic_setup`, because it would hold a replication slot there or write tables.
+# The background services and the servers that each uses. If one of those is external, the service is a standby
+# (standby.py), or else the user runs it.
 BACKGROUND_SERVICES = {
     "postgresql-log": {"postgres", "s3"},
     "mongodb-log": {"mongo", "s3"},
@@ -115,8 +116,7 @@ SERVER_SECRETS = ("prefect", "postgres.prefect")
 WORKERS = (WORKER, BACKUP_WORKER)
 PLATFORM_LOCK = "platform.lock"
 
-# In the first release, each background service had its own process.
-STOP_ORDER = (*WORKERS, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
+STOP_ORDER = (*WORKERS, FORK_SERVER, *leftovers.SERVICE_PROCESSES, SERVER)
 UI_PORT = 4200
 HOST = "127.0.0.1"
 STOP_SECONDS_MAX = 15.0
@@ -156,7 +156,7 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     if external := find_external(stack_dir, project / ".env"):
         external.check()
     stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
-    if stack.changed_programs():  # their clients may be from the previous release too
+    if stack.changed_programs():  # their servers are about to restart, and the clients may run outdated code
         _stop_processes(stack, STOP_ORDER, report)
     for directory in remove_abandoned(configured_scratch_dir(project / ".env")):
         report("scratch", f"removed {directory}, which a killed process left")
@@ -265,18 +265,12 @@ def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
 
 
 def _choose_standbys(project: Path, given: Collection[str]) -> list[str]:
-    """List the services that use an external server, and so wait until the policy has `automatic_setup`."""
+    """List the services that use an external server, and so wait while another process does their work."""
     names = ["postgresql-log", "heartbeat"]
     with contextlib.suppress(SettingsError):  # before the first `tiering up`, the embedded servers have no URLs
         if len(sources_of(load_settings(project / ".env"), StoreName.POSTGRESQL)) > 1:
             names.remove("postgresql-log")  # each server needs an archiver of its own
     return [name for name in names if BACKGROUND_SERVICES[name].intersection(given)]
-
-
-def _has_automatic_setup(project: Path) -> bool:
-    with contextlib.suppress(PolicyError):
-        return load_policies(configured_policies(project / ".env", project)).defaults.automatic_setup
-    return False
 
 
 def _service_has_work(unused: Collection[str], background_service: str) -> bool:
@@ -476,7 +470,7 @@ def list_manual_services(stack_dir: Path, project: Path) -> list[str]:
     """List the background services that are needed, but that `up` does not start because a server is external."""
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
-    standbys = _choose_standbys(project, given) if _has_automatic_setup(project) else []
+    standbys = _choose_standbys(project, given)
     names = [name for name in MANUAL_COMMANDS if BACKGROUND_SERVICES[name] & given and name not in standbys]
     return [name for name in names if _service_has_work(unused, name) and _policy_wants_service(project, name)]
 

@@ -27,6 +27,7 @@ from deployments.runtime import forks
 from deployments.runtime.engine import has_fork_server, watch_parent
 from deployments.runtime.restart import keep_running, log_to_stderr
 from deployments.runtime.services import NAMES, run_services
+from tiering.config.libpq import ignore_client_times
 from tiering.config.proxies import exempt_own_servers
 from tiering.launch import command_of
 
@@ -159,6 +160,7 @@ def main() -> int:
     parser.add_argument("--services-of", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
     exempt_own_servers()
+    ignore_client_times()
     if options.services_of is not None:
         watch_parent(options.services_of, signal.SIGTERM)
         forks.preload()  # before the threads start: concurrent imports of one package can deadlock

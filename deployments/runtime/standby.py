@@ -1,7 +1,6 @@
 """Run the WAL archiver and the heartbeat on the user's own servers, if the policy needs them and nobody else does.
 
-An installation from before 0.9 has systemd units for both, and a user may have left them running in a terminal. The
-services wait until the policy has `automatic_setup`, so that switching it on needs no restart.
+The user may run either of them in a systemd unit of its own, or in a terminal.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from tiering.errors import LeaseHeld, PolicyError
 from tiering.model.backup import StoreName
 from tiering.policy.recovery import find_objectives
 from tiering.process.service import Reporter, Service
-from tiering.settings import Settings, configured_policies, load_settings
+from tiering.settings import Settings, load_settings
 
 EVERY_SECONDS = 15.0
 
@@ -54,8 +53,7 @@ class StandbyService(Service):
         while not stop.is_set():
             reason = "the policy file is invalid"
             with suppress(PolicyError):
-                is_allowed = load_policies(configured_policies()).defaults.automatic_setup
-                reason = self._explain(load_settings()) if is_allowed else "the policy has no `automatic_setup`"
+                reason = self._explain(load_settings())
             if not reason:
                 reason = self._run_service(stop)
             if reason and reason != self._reason:

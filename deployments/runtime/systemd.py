@@ -20,7 +20,7 @@ from tiering.errors import BadArgument, PolicyError, SettingsError
 from tiering.launch import command_of
 from tiering.model.backup import StoreName
 from tiering.regions import read_regions
-from tiering.settings import load_settings, read_variables
+from tiering.settings import list_exported_credentials, load_settings, read_variables
 
 ENVIRONMENT_FILE = "/etc/default/tiering"
 MAIN_UNIT = "tiering.service"
@@ -83,19 +83,20 @@ TimeoutStartSec=infinity"""
 def write_current_units(directory: Path) -> tuple[dict[str, str], list[str]]:
     """Generate the systemd units for the current user and directory, as a mapping from unit name to text.
 
-    Also return the names of the exported TIERING_* and PREFECT_* variables whose values are not in `.env`.
+    Also return the names of the exported settings and credentials that the units would lack.
     """
     lines, exported = read_variables()
     names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
     names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
     user = pwd.getpwuid(os.geteuid()).pw_name
     path = inherited_environment().get("PATH", os.defpath)
+    # Only our own settings are known to be needed. The shell may have the other variables for other programs.
     write = partial(
         write_unit, sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names)
     )
     units = {name: write(command=command) for name, command in _list_service_commands(directory).items()}
     # Not PartOf: each restart of the main unit would interrupt the archivers.
-    return {MAIN_UNIT: write(wants=list(units)), **units}, names
+    return {MAIN_UNIT: write(wants=list(units)), **units}, [*names, *list_exported_credentials()]
 
 
 def _list_service_commands(stack_dir: Path) -> dict[str, list[str]]:

@@ -29,6 +29,7 @@ from deployments.runtime import backup_queue
 from deployments.runtime.engine import SOCKET, exit_like_child, has_fork_server
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from deployments.runtime.worker_record import WorkerRecord, find_prefect_home
+from tiering.config.libpq import ignore_client_times
 from tiering.config.proxies import exempt_own_servers
 from tiering.launch import command_of
 from tiering.process.waiting import wait_while
@@ -144,6 +145,7 @@ def run_or_exit(*module: str) -> str:
 def main() -> None:
     """Run the worker and its fork server until the worker exits."""
     exempt_own_servers()
+    ignore_client_times()
     prefect_home = find_prefect_home()
     WorkerRecord.remove(prefect_home)
     if CHECK_SETTINGS in sys.argv:

@@ -7,4 +7,4 @@ kind: Kustomization
 resources: [base]
 components: [prefect]
 images:
-  - {name: tiering, newTag: 0.9.0} # newName: registry.example.com/tiering
+  - {name: tiering, newTag: 0.10.0} # newName: registry.example.com/tiering

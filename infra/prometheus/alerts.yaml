@@ -235,6 +235,16 @@ groups:
       description: Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the
         gap.
       runbook: docs/runbooks/alerts.md#archivegap
+  - alert: BackupIncomplete
+    expr: tiering_backup_incomplete > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: The newest backup lacks data, or its test restore could not read some.
+      description: '`tiering backups` names the data. Grant the privileges or install what is missing, or list the data in
+        `may_omit`. Then run `tiering backup {{ reReplaceAll "/.*" "" $labels.store }}`.'
+      runbook: docs/runbooks/alerts.md#backupincomplete
   - alert: SourceShrank
     expr: tiering_source_losses > 0
     for: 0s
@@ -285,13 +295,22 @@ groups:
       description: To see the cause, run `tiering explain {{ $labels.dataset }}`. Correct the cause, and then run the release
         command that the output shows.
       runbook: docs/runbooks/alerts.md#unitquarantined
+  - alert: DocumentsInConflict
+    expr: tiering_document_conflicts > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: Your application has written documents that had already moved. Reads that need them fail.
+      description: To see both versions, run `tiering conflicts {{ $labels.dataset }} --json`. See docs/runbooks/late-rows.md.
+      runbook: docs/runbooks/alerts.md#documentsinconflict
   - alert: MovesPaused
     expr: tiering_dataset_obstacles > 0
     for: 0s
     labels:
       severity: warning
     annotations:
-      summary: A change to a table prevents Tiering from moving or expiring its rows.
+      summary: A change to a table or collection prevents Tiering from moving or expiring its rows.
       description: To see the cause and how to fix it, run `tiering doctor`. Queries are not affected.
       runbook: docs/runbooks/alerts.md#movespaused
   - alert: RetentionOverdue
@@ -300,9 +319,18 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: Rows are past their retention by the calendar, but do not expire.
-      description: 'Run `tiering doctor`. It says whether the policy file lacks `defaults: 0.9`, or the date is not confirmed.'
+      summary: Rows are past their retention, but do not expire, because the date is not confirmed.
+      description: Check the clocks, and then run `tiering confirm-date TODAY`, with today's date as YYYY-MM-DD.
       runbook: docs/runbooks/alerts.md#retentionoverdue
+  - alert: AgeRuleMissing
+    expr: tiering_age_rule_missing > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: Rows are due by the calendar, but wait until the policy file says how their age is measured.
+      description: 'To move and expire them, add the line `age_from: calendar`. To keep them, add `age_from: newest_row`.'
+      runbook: docs/runbooks/alerts.md#agerulemissing
   - alert: WorkUnfinished
     expr: tiering_unfinished_operations > 0
     for: 300s

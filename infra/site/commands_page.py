@@ -11,8 +11,7 @@ from typing import Any
 
 from typer.main import get_command
 
-from tiering.cli.commands import EXAMPLES, OLDER_NAMES, SECTIONS, app
-from tiering.cli.lifecycle.transitions import HOT_TO_COLD, OLDER_TRANSITIONS, shown_name
+from tiering.cli.commands import EXAMPLES, SECTIONS, app
 
 PAGE = Path(__file__).parents[2] / "docs/reference/commands.md"
 COMMON_USES_MIN = 5
@@ -93,16 +92,7 @@ def render() -> str:
         for path, command in commands.items():
             if path.split()[1] in names:
                 parts += _describe(path, command, common)
-    parts += ["## Older names", "These names still work, and print the same JSON.", _older_names_table()]
     return "\n\n".join(parts) + "\n"
-
-
-def _older_names_table() -> str:
-    rows = [f"| `{older}` | `{current}` |" for older, (current, _) in OLDER_NAMES.items()]
-    for older, transition in OLDER_TRANSITIONS.items():
-        limit = ", limited to the datasets without a warm tier" if older == HOT_TO_COLD else ""
-        rows.append(f"| `run {older}` | `run {shown_name(transition)}`{limit} |")
-    return "\n".join(["| Older name | Current name |", "|---|---|", *rows])
 
 
 def _describe(path: str, command: Any, common: list[str]) -> Iterator[str]:

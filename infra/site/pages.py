@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import posixpath
 import re
-import runpy
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -19,15 +17,6 @@ LIST_ITEM = re.compile(r"(-|\d+\.) ")
 REPOSITORY = "repository/"
 """Where the site has the files that are outside docs/."""
 STYLE = ".md-grid { max-width: 80rem } .md-typeset td code { word-break: normal }"
-MOVES = runpy.run_path(str(ROOT / "tiering/process/moved_pages.py"))
-SECTION_REDIRECT = "<script>{{ const to = {sections}[location.hash]; if (to) location.replace(to) }}</script>"
-REDIRECT = """\
-<!doctype html>
-<meta charset="utf-8">
-<title>This page has moved</title>
-<script>location.replace({sections}[location.hash] || "{target}" + (location.hash || "{anchor}"))</script>
-<a href="{target}{anchor}">This page has moved.</a>
-"""
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -70,39 +59,6 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         return posixpath.relpath(target, posixpath.dirname(uri) or ".")
 
     return adapt_layout(LINK.sub(relink, markdown))
-
-
-def on_page_content(html: str, page: Page, **_: object) -> str:
-    """Redirect the links to sections that have left a page which still exists."""
-    sections = find_moved_sections(page.file.src_uri.removesuffix(".md"))
-    return html + SECTION_REDIRECT.format(sections=json.dumps(sections)) if sections else html
-
-
-def find_moved_sections(name: str) -> dict[str, str]:
-    """Map each former anchor of a page to its new address, relative to that page."""
-    sections = {}
-    for old, new in MOVES["MOVED_SECTIONS"].items():
-        if old.startswith(f"{name}#"):
-            target, _, anchor = new.partition("#")
-            folder = posixpath.relpath("/" + target.removesuffix("README"), "/" + name.removesuffix("README"))
-            sections[old.removeprefix(name)] = f"{folder}/#{anchor}"
-    return sections
-
-
-def on_post_build(config: MkDocsConfig) -> None:
-    """Redirect the addresses that pages had in earlier releases."""
-    write_redirects(Path(config.site_dir))
-
-
-def write_redirects(site: Path) -> None:
-    """Write a small page at each old address, which sends the browser to the new address."""
-    for old, new in MOVES["MOVED_PAGES"].items():
-        sections = json.dumps(find_moved_sections(old))
-        page, separator, anchor = new.partition("#")
-        file = site / old / "index.html"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        text = REDIRECT.format(sections=sections, target=f"../../{page}/", anchor=separator + anchor)
-        file.write_text(text, encoding="utf-8")
 
 
 def adapt_layout(markdown: str) -> str:

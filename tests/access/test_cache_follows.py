@@ -6,8 +6,8 @@ from decimal import Decimal
 
 import pytest
 
+from tests.support.setups.access_client import cached
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.wait import wait_until
 from tiering.access import NEWS, OHLCV, PREFS, SUMMARY, open_sync_access
 
 OPTIONS = ["--set", "symbol=600998", "--set", "market=CN", "--set", "timeframe=1m", "--set", "source=mine"]
@@ -27,12 +27,6 @@ def running(settings, redis_url, directory):
 def load(site, lines):
     (site.directory / "bars.csv").write_text(HEADER + "".join(f"{line}\n" for line in lines))
     site.ok("load", "bars.csv", *OPTIONS, "--on-conflict", "replace")
-
-
-def cached(access, key):
-    """Read a key until it is served from the cache; a new Redis accepts no values for some seconds."""
-    wait_until(lambda: access.look(key, budget=30).source != "database", f"{key} to be cached")
-    return access.look(key, budget=30).value
 
 
 def closes(value):

@@ -48,8 +48,8 @@ def test_importing_the_client_loads_only_its_own_dependencies(providers):
 
 def test_each_extra_installs_what_the_client_checks_for(providers):
     known = [value for value in vars(extras).values() if isinstance(value, extras.Extra)]
-    # `httpfs` only makes cold reads faster, so the client never asks for it. Azure's store asks for `azure`.
-    assert {extra.name for extra in known} | {"httpfs", "azure"} == set(CLIENT["optional-dependencies"])
+    # Azure's store asks for `azure`.
+    assert {extra.name for extra in known} | {"azure"} == set(CLIENT["optional-dependencies"])
     for extra in known:
         checked = [providers[package.partition(".")[0]] for package in extra.packages]
         declared = {requirement.name for requirement in requirements_of(extra.name)}

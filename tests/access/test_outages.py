@@ -247,9 +247,9 @@ def test_sessions_stay_valid_while_postgresql_is_down(settings: Settings, own: S
                 answer = await access.look(PREFS.key("p"))
                 assert (answer.value, answer.source, answer.is_confirmed) == ({"v": 1}, "cache", False)
                 assert await access.get(SESSION.key("p")) == "token", "sessions stay valid"
-                assert await access.read(*hour, tier="warm") == rows
                 for call in (
                     access.get(PREFS.key("other")),
+                    access.read(*hour, tier="warm"),
                     access.write("user_configurations", [configuration("p", v=2)]),
                 ):
                     await assert_gives_up(call, HASTY.write)

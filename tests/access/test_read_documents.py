@@ -97,6 +97,7 @@ def draw_filter(dice):
 def test_filters_and_order_are_those_of_mongodb(site):
     from tests.support.seeds import choose_seed  # not in every release
 
+    site.set_policy(("late: accept", "late: replace"))
     dice = random.Random(choose_seed())
     ids = [*IDS, *range(2, 200)]
     documents = [

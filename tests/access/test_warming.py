@@ -133,7 +133,7 @@ def test_warmed_keys_are_hits_and_a_second_run_skips_them(
         monkeypatch.setenv(name, value)
     capsys.readouterr()
     with pytest.raises(SystemExit) as ended:
-        main(["warm", "--market", "CN", "--mode", "pre-market", "--any-day", "--json"])
+        main(["warm-cache", "--market", "CN", "--mode", "pre-market", "--any-day", "--json"])
     (again,) = json.loads(capsys.readouterr().out)["markets"]
     renewed = {one["candidate"]["kind"] for one in again["loaded"]}
     assert renewed <= {"quote"}, "on a busy machine half of their TTL may have passed"

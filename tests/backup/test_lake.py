@@ -10,7 +10,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -21,7 +21,7 @@ from pydantic import SecretStr
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.overwrite import put_new_version
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world, with_retention
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.interface import RestoreRequest
@@ -36,7 +36,7 @@ from tiering.backup.vault.transfer import Transfer
 from tiering.erasure.api import reapply_erasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import run_fsck
-from tiering.model import Transition
+from tiering.model import Span, Transition
 from tiering.model.backup import Backup, BackupState
 from tiering.recovery.reconcile import run_reconciliation
 from tiering.settings import Settings
@@ -213,18 +213,16 @@ def test_buckets_are_restored_to_another_object_store(
 @pytest.mark.slow
 def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, own_world: InstalledTable) -> None:
     """A backup from before the unit went cold does not count, and neither does one that failed its test restore."""
-    waiting = replace(own_world.dataset, wait_for_backup=True)
-    far = own_world.now + timedelta(days=3653)
+    waiting = replace(with_retention(own_world, Span(months=24)).dataset, wait_for_backup=True)
 
     def codes() -> list[str]:
         mirror_to_postgres(catalogue, own_world.stores.warm)
-        plan = lifecycle.plan_dataset(own_world.stores, waiting, far)
+        plan = lifecycle.plan_dataset(own_world.stores, waiting, own_world.now)
         assert all(move.transition is not Transition.EXPIRE or move.unit.begin == OLD for move in plan.moves)
         by_begin = {move.unit.begin: str(move.transition) for move in plan.moves}
         by_begin |= {stay.unit.begin: stay.reasons[0].code for stay in plan.stays}
         return [by_begin[begin] for begin in (OLD, OLDER) if begin in by_begin]
 
-    own_world.insert_day(far)  # a dataset ages by its newest row
     assert codes() == ["waiting_for_backup"]
     first = take(catalogue, own_world)
     assert codes() == ["expire"]

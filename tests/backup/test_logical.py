@@ -65,10 +65,15 @@ def test_what_the_role_cannot_read_or_create_is_named_and_the_rest_is_restored(s
         name,
     )
     shop.sql(f'CREATE SCHEMA "My Schema"; CREATE TABLE "My Schema".{ODD_TABLE} AS SELECT 1 AS {ODD_TABLE}')
-    assert "lacks 3 relations" in shop.back_up()["consistency"]
+    taken = shop.tiering("backup", "postgresql", "--json")
+    [backup] = taken.json["backups"]
+    assert (taken.code, backup["state"], "public.over_it" in backup["omitted"]) == (3, "INCOMPLETE", True)
+    assert "lacks 3 relations" in backup["consistency"]
     assert "over_it" in shop.backup_remarks()[-1]["text"]
     url = server.url(server.create_database())
-    summary = restore(shop, url).json["what"]
+    restored = shop.tiering("restore", "--store", "postgresql", "--into", url, "--json")
+    assert (restored.code, restored.json["omitted"]) == (3, backup["omitted"])
+    summary = restored.json["what"]
     assert "the extension pg_stat_statements is missing" in summary
     owner = "SELECT tableowner FROM pg_tables WHERE tablename = 'shops'"
     for query in ("TABLE orders", f"TABLE {ODD_TABLE}", "SHOW search_path", owner):
@@ -89,7 +94,7 @@ def test_a_restore_with_other_rows_fails_and_never_owns_the_stores(server, shop)
     catalogue.vault.discard([backup.objects[0].name, f"catalogue/postgresql/main/{backup.backup_id}/UPLOADED"])
     manifest = catalogue.vault.put(backup.objects[0].name, manifest_to_json([dumped]))
     catalogue.publish(replace(backup, objects=(manifest, *backup.objects[1:])))
-    assert shop.tiering("verify", "--prove", "--json").json["backups"][0]["state"] == "FAILED"
+    assert shop.tiering("backups", "verify", "--prove", "--json").json["backups"][0]["state"] == "FAILED"
     server.admin(f"ALTER DATABASE {name} RENAME TO {name}_before")
     url = server.url(server.create_database(name))
     assert "public.orders has other values" in restore(shop, url, "--backup", backup.backup_id).out
@@ -106,7 +111,7 @@ def test_only_a_fault_of_the_dump_fails_a_backup_and_no_row_or_password_is_shown
     backup_id = shop.back_up("--no-prove")["backup_id"]
     for url in (server.url("mistyped"), server.url("postgres", "analyst")):
         shop.set("scratch_pg_url", url)
-        assert "TIERING_SCRATCH_PG_URL" in shop.tiering("verify", "--prove").err
+        assert "TIERING_SCRATCH_PG_URL" in shop.tiering("backups", "verify", "--prove").err
         assert shop.catalogue().entry(backup_id).state == "VERIFIED"
     url = server.url(server.create_database())
     failed = restore(shop, url)
@@ -114,7 +119,7 @@ def test_only_a_fault_of_the_dump_fails_a_backup_and_no_row_or_password_is_shown
     assert "North" not in failed.out + failed.err
     assert run_sql(url, "SELECT FROM pg_tables WHERE schemaname = 'public'") == []
     shop.set("scratch_pg_url", server.url("postgres"))
-    assert shop.tiering("verify", "--prove", "--json").json["backups"][0]["state"] == "FAILED"
+    assert shop.tiering("backups", "verify", "--prove", "--json").json["backups"][0]["state"] == "FAILED"
 
 
 @pytest.mark.slow
@@ -171,7 +176,7 @@ def test_physical_backups_stay_usable_after_a_change_of_method(fresh_settings, s
     site.write_policy(POLICY.replace("postgresql: {", "postgresql: {method: logical, "))
     logical = site.back_up("--no-prove")["backup_id"]
     assert (physical.endswith("-logical"), logical.endswith("-logical")) == (False, True)
-    site.ok("verify", physical)
+    site.ok("backups", "verify", physical)
     site.ok("backups")
     site.ok("backups", "retention")
     assert physical in restore(site, tmp_path / "data").json["what"]

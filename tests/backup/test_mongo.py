@@ -34,11 +34,12 @@ from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.bson.edit import apply_update, split_fields
+from tiering.stores.bson.edit import split_fields
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
 from tiering.stores.mongo.server.dump import create_collection
 from tiering.stores.mongo.server.entries import merge_entries
 from tiering.stores.mongo.server.position import OplogPosition
+from tiering.upgrade.readers.secantusdb_oplog import apply_update
 
 Client = MongoClient[dict[str, Any]]
 SEED = 20261123

@@ -1,9 +1,6 @@
-"""A restore of Redis serves no stale row, keeps newer sessions, and says that it undoes logouts."""
+"""A restore of Redis serves no stale row, keeps newer sessions, and undoes logouts only on request."""
 
 import asyncio
-import os
-import pty
-import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -12,16 +9,14 @@ from redis import Redis
 from tests.backup.small_redis import back_up, restore
 from tests.support.setups.access_client import EASY, configuration, one_redis, run, until_values_are_taken
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
-from tests.text.outputs import terminal
 from tiering.access import PREFS, SESSION, open_access
 from tiering.access.read.by_key import LEASE_MS
 from tiering.access.stores.cache.entries import FENCE_SCRIPT, NOTHING, FillLease, new_token, pack_header
 from tiering.backup.stores.redis.keys import copy_keys
-from tiering.cli import commands as cli
 from tiering.erasure.stores.redis import MARKER
 
 pytestmark = pytest.mark.slow
-WARNING = "logouts since the backup are undone"
+WITH_SESSIONS = "sessions in Redis are restored too"
 URL = "env:TIERING_REDIS_URL"
 APPROVAL = ("--approve", "Ada", "--confirm", "overwrite redis with latest")
 COMMANDS = {
@@ -73,51 +68,27 @@ def test_restore_under_a_running_client(site, name):
             await tiering(*command, *approval)
             assert await access.get(PREFS.key("ann")) == {"v": 2}
             assert (await access.read_row("user_configurations", user_id="ann"))["settings"] == {"v": 2}
-            assert await access.get_many(sessions) == ["new", "old"]
+            assert await access.get_many(sessions) == ["new", None], "a user who logged out stays logged out"
 
-            await access.forget(sessions[1])
-            refused = await asyncio.to_thread(site.tiering, *command)
-            assert (refused.code, WARNING in refused.err) == (1, True)
+            refused = await asyncio.to_thread(site.tiering, *command, "--sessions")
+            assert refused.code == 1
             assert approval[0] in refused.err
-            assert WARNING not in (await tiering(*command, *approval, "--no-sessions")).err
-            assert await access.get_many(sessions) == ["new", None]
+            await tiering(*command, *approval, "--sessions")
+            assert await access.get_many(sessions) == ["new", "old"]
 
     with site.entered():
         run(work())
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_a_terminal_is_asked_before_sessions_return(site, redis, name):
+def test_compose_restores_sessions_only_on_request(site, redis):
     redis.set("session:ann", "old")
     site.ok("backup", "redis", "--no-prove")
+    command = ("recover-compose", "--to", "latest", "--store", "redis", "--data-dir", site.directory)
 
-    def is_revived(answer, *options):
-        redis.flushall()  # an empty destination needs no approval, so nothing else stops for the warning
-        ours, theirs = pty.openpty()
-        os.write(ours, answer)
-        stdin = sys.stdin
-        try:
-            with open(theirs) as sys.stdin, terminal(), site.entered():
-                assert cli.run([*COMMANDS[name][0], *options]) == 0
-        finally:
-            sys.stdin = stdin
-            os.close(ours)
-        return redis.exists("session:ann")
-
-    assert not is_revived(b"n\n")
-    assert is_revived(b"\n")
-    assert is_revived(b"n\n", "--sessions")
-
-
-def test_compose_offers_to_leave_sessions_out(site, redis):
-    redis.set("session:ann", "old")
-    site.ok("backup", "redis", "--no-prove")
-    command = ("compose", "--to", "latest", "--store", "redis", "--data-dir", site.directory)
-
-    assert WARNING in site.tiering(*command).err
-    plan = site.tiering(*command, "--no-sessions").err
+    assert WITH_SESSIONS in site.tiering(*command, "--sessions").err
+    plan = site.tiering(*command).err
     assert "redis/main" in plan
-    assert WARNING not in plan
+    assert WITH_SESSIONS not in plan
 
 
 def test_only_cache_entries_are_left_out(server, redis, tmp_path):
@@ -133,7 +104,7 @@ def test_only_cache_entries_are_left_out(server, redis, tmp_path):
     redis.flushall()
     redis.set(MARKER, "an erasure since the backup, which must be repeated")
 
-    restore(backups, server.url, is_approved=True)
+    restore(backups, server.url, is_approved=True, with_sessions=True)
 
     assert set(redis.keys()) == {*texts, b"session:of-another-library", b"price", b"volume"}
     assert redis.pexpiretime("session:ann") == expiry
@@ -157,6 +128,6 @@ def test_an_interrupted_restore_removes_only_the_sessions_that_it_added(server, 
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        restore(backups, server.url, is_approved=True, progress=log_in_and_interrupt)
+        restore(backups, server.url, is_approved=True, with_sessions=True, progress=log_in_and_interrupt)
 
     assert redis.mget("session:ann", "session:bob", "session:eve") == [b"new", None, b"old"]

@@ -114,7 +114,7 @@ def test_a_dump_that_lacks_a_table_fails_even_if_its_manifest_agrees(fresh_setti
         short, whole = catalogue.backups(StoreName.POSTGRESQL, "main")
         inventory = whole.facts[FACT] | {"backup_id": short.backup_id}
         republish(catalogue, replace(short, facts=short.facts | {FACT: inventory}))
-    result = site.tiering("verify", short.backup_id, "--prove", "--json")
+    result = site.tiering("backups", "verify", short.backup_id, "--prove", "--json")
     assert result.code == 3
     assert "public.orders is missing" in result.json["backups"][0]["problem"]
 
@@ -241,7 +241,7 @@ def test_a_backup_without_an_inventory_is_proven_with_a_caveat(fresh_settings, f
         backup = take_files(catalogue, {"": files})
         backup.facts.pop(FACT, None)
         republish(catalogue, backup)
-    assert "not compared" in site.ok("verify", "--prove").out
+    assert "not compared" in site.ok("backups", "verify", "--prove").out
     [listed] = site.ok("backups", "--json").json["backups"]
     assert listed["state"] == "PROVEN"
     assert listed["not_compared"] == ["the whole source, of which this backup has no inventory"]

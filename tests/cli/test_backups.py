@@ -77,7 +77,7 @@ def test_backup_verify_retain_and_restore(run: Run, module_settings: Settings) -
     assert [one["is_overdue"] for one in listed["due"]] == [False]
     assert listed["gaps"] == []
 
-    [proven] = document(run("verify", "--store", "mongodb", "--prove", "--json"))["backups"]
+    [proven] = document(run("backups", "verify", "--store", "mongodb", "--prove", "--json"))["backups"]
     assert proven["state"] == "PROVEN"
     assert mirrored(module_settings) == [(taken["backup_id"], "PROVEN")]
 
@@ -114,7 +114,7 @@ def mirrored(settings: Settings) -> list[tuple[object, ...]]:
         (("restore", "--store", "nothing", "--into", "x"), 2, "nothing"),
         (("backup", "mongodb", "--kind", "incremental"), 1, "not support incremental backups"),
         (("backup", "mongodb", "--source", "other"), 1, "no such source"),
-        (("verify", "20260101T000000Z-full-000000"), 1, "tiering backups"),
+        (("backups", "verify", "20260101T000000Z-full-000000"), 1, "tiering backups"),
     ],
 )
 def test_errors_give_a_message_and_an_exit_code(run: Run, words: tuple[str, ...], code: int, message: str) -> None:

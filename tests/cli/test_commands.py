@@ -15,6 +15,7 @@ from pyiceberg.catalog.sql import SqlCatalog
 from tests.support.commands import AT, Install, Run, document, environment, run_in_process
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Transition
 from tiering.policy.parser import parse_policies
@@ -57,7 +58,7 @@ def test_registered_lake_is_readable_through_another_catalog(
         return {row["table"]: row["result"] for row in done["tables"]}
 
     for transition in ("hot-to-warm", "warm-to-cold"):
-        assert run("run", transition, "--dataset", "market_bars", "--at", AT).returncode == 0
+        assert run("run", shown_name(transition), "--dataset", "market_bars", "--at", AT).returncode == 0
     assert register() == {"market_bars": "registered"}
     assert register() == {"market_bars": "unchanged"}
     load_bar("LATE", "2022-01-05")
@@ -88,7 +89,7 @@ def test_full_lifecycle_through_commands(run: Run, tmp_path: Path) -> None:
     assert run("hold", "place", f"market_bars/{held}", "--reason", "case 1").returncode == 0
     assert document(run("hold", "list", "--json"))["holds"][0]["reason"] == "case 1"
     for transition in ("hot-to-warm", "compress", "warm-to-cold", "archive", "expire"):
-        done = run("run", transition, "--dataset", "market_bars", "--at", AT, "--json")
+        done = run("run", shown_name(transition), "--dataset", "market_bars", "--at", AT, "--json")
         assert done.returncode == 0, done.stderr
         assert not document(done)["failed"]
     assert document(run("query", count, "--json"))["rows"] == rows, "the only unit past its retention is held"
@@ -115,7 +116,7 @@ def test_load_and_query_keep_digits(run: Run, install: Install, tmp_path: Path) 
     assert answer["rows"] == [["A", "2024-06-19T00:00:00Z", "0.12345678"]]
     shown = run("query", "SELECT close FROM market_bars")
     assert "0.12345678" in shown.stdout
-    exact = run("query", "SELECT 0.00012345::double, timestamptz '2024-01-05 01:02:03.5Z' FROM market_bars")
+    exact = run("query", "SELECT 0.00012345::float8, timestamptz '2024-01-05 01:02:03.5Z' FROM market_bars")
     assert exact.stdout.split()[-3:] == ["0.00012345", "2024-01-05", "01:02:03.500000Z"]
     written = run("query", "SELECT * FROM market_bars", "--out", "again.csv")
     assert (written.returncode, "again.csv" in written.stdout) == (0, True), written.stderr
@@ -183,10 +184,10 @@ def test_failed_dataset_does_not_hide_results_of_others(
         (("release", "index_bars/2024-01-05"), 2, "Did you mean"),
         (("run", "sideways"), 2, "sideways"),
         (("load", "nowhere.csv"), 2, "nowhere.csv"),
-        (("query", "DROP TABLE market_bars"), 2, "only SELECT"),
+        (("query", "DROP TABLE market_bars"), 2, "one SELECT"),
         (("frobnicate",), 2, "frobnicate"),
-        (("warm", "--market", "JP"), 2, "one of CN, HK, US"),
-        (("warm", "--any-day"), 2, "TIERING_REDIS_URL"),
+        (("warm-cache", "--market", "JP"), 2, "one of CN, HK, US"),
+        (("warm-cache", "--any-day"), 2, "TIERING_REDIS_URL"),
         (("plan",), 1, "tiering install"),
         (("release", "market_bars/2024-01-05"), 1, "tiering install"),
     ],

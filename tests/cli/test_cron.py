@@ -68,7 +68,7 @@ def test_the_crontab_does_every_job_once(project, tmp_path):
     assert project.alerts() == set()
     assert project.take_messages() == ["ping"]
     assert not leftover.exists()
-    assert project.hot_ids() == [100]
+    assert project.hot_ids() == []
     project.assert_same_rows()
     assert project.sql("SELECT store, state FROM tiering.backup WHERE began_at > now() - interval '1d' ORDER BY 1") == [
         ("lake", "PROVEN"),

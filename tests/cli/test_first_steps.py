@@ -56,8 +56,9 @@ def test_catalog_shows_the_datasets(run, install):
     install("market_bars", "news", "model_artifacts")
 
     def rows_of(statement):
-        return document(run("query", statement, "--json"))["rows"]
+        return document(run("query", statement, "--engine", "duckdb", "--json"))["rows"]
 
+    assert document(run("query", "SHOW TABLES", "--json"))["rows"] == [["market_bars"], ["news"]]
     for statement in ("SHOW TABLES", "SELECT table_name FROM information_schema.tables ORDER BY 1"):
         assert rows_of(statement) == [["market_bars"], ["news"]]
     assert [row[2] for row in rows_of("DESCRIBE")] == ["market_bars", "news"]
@@ -66,24 +67,39 @@ def test_catalog_shows_the_datasets(run, install):
         assert columns == [row[:2] for row in rows_of(f"DESCRIBE {name}")]
     for condition in ("true", "symbol = 'A'"):
         unread = f"SELECT count(*) FROM query_table('market_bars'), information_schema.tables WHERE {condition}"
-        assert "name it in FROM" in run("query", unread).stderr
+        assert "name it in FROM" in run("query", unread, "--engine", "duckdb").stderr
 
 
 def test_dataset_of_files_is_not_called_missing_or_offered_as_a_table(run, install):
     install("market_bars", "model_artifacts")
     assert "is a dataset of files" in run("query", "FROM model_artifacts").stderr
-    misspelt = run("query", "FROM market_bar").stderr
+    assert "a dataset: market_bars." in run("query", "SELECT * FROM market_bar").stderr
+    misspelt = run("query", "FROM market_bar", "--engine", "duckdb").stderr
     assert "Tables: market_bars." in misspelt
     assert "Did you mean" not in misspelt
 
 
-def test_market_data_warns_if_it_leaves_out_daily_bars(run, install, fresh_settings):
+def test_market_data_is_refused_if_it_would_leave_out_daily_bars(run, install, fresh_settings):
     install("market_bars", "index_bars")
-    assert "index_bars" not in run("query", "FROM market_data").stderr
+    insert_bar(fresh_settings, "market_bars", "2024-05-01")
+    statement = "SELECT count(timestamp), count(*) / 2 FROM market_data"
+    for engine, half in (("auto", 0), ("postgres", 0), ("duckdb", 0.5)):
+        assert document(run("query", statement, "--engine", engine, "--json"))["rows"] == [[1, half]]
     insert_bar(fresh_settings, "index_bars", "2024-05-01")
-    warning = run("query", "FROM market_data").stderr
-    assert "index_bars" in warning
-    assert document(run("query", f"FROM {warning.split('`')[1]}", "--json"))["row_count"] == 1
+    for engine in ("auto", "postgres", "duckdb"):
+        refused = run("query", statement, "--engine", engine)
+        assert (refused.returncode, "index_bars" in refused.stderr) == (2, True)
+
+
+def test_a_collection_is_joined_with_a_table_only_as_duckdbs_sql(run, install):
+    install("market_bars", "news")
+    assert document(run("query", "SELECT count(*) / 2 + 0.5 FROM news", "--json"))["rows"] == [[0.5]]
+    assert document(run("query", "SELECT 7 / 2 AS news, count(*) FROM market_bars", "--json"))["rows"] == [[3, 0]]
+    joined = "SELECT count(*) FROM market_bars JOIN news USING (symbol)"
+    refused = run("query", joined)
+    assert (refused.returncode, "--engine duckdb" in refused.stderr) == (2, True)
+    assert document(run("query", joined, "--engine", "duckdb", "--json"))["rows"] == [[0]]
+    assert "undefined" in run("query", "SELECT sqrt(count(*) - 1) FROM news").stderr
 
 
 def test_backups_list_is_backups(run, fresh_settings, monkeypatch):
@@ -174,7 +190,7 @@ def test_mistakes_about_s3_open_with_a_plain_sentence(run, install, fresh_settin
         with socket.socket() as closed, monkeypatch.context() as mistake:
             closed.bind(("127.0.0.1", 0))
             edit_settings(mistake, name, pattern, replacement.format(closed=closed.getsockname()[1]))
-            done = run("run", "warm-to-cold", "--at", AT)
+            done = run("run", "to-cold", "--at", AT)
         assert done.stderr.startswith(sentence), done.stderr
-    corrected = run("run", "warm-to-cold", "--at", AT)
+    corrected = run("run", "to-cold", "--at", AT)
     assert "COMMITTED" in corrected.stdout, corrected.stderr

@@ -14,7 +14,7 @@ import pytest
 
 from infra.site.commands_page import examples_of, is_runnable, walk
 from tests.support.wait import run_program
-from tiering.cli.commands import SECTIONS, SHOWN_COMMANDS, run
+from tiering.cli.commands import COMMANDS, SECTIONS, run
 
 ROOT = Path(__file__).parents[2]
 EVERY = dict(walk())
@@ -48,7 +48,7 @@ def test_help_lists_each_command_on_one_line_under_its_task(capsys: pytest.Captu
         listed = text.partition(f"\n{task}:\n")[2].partition("\n\n")[0].splitlines()
         summaries = [[name, EVERY[f"tiering {name}"].help.splitlines()[0]] for name in names]
         assert [line.split(maxsplit=1) for line in listed] == summaries
-    assert sum(map(len, SECTIONS.values())) == len(SHOWN_COMMANDS), "a command is in two sections"
+    assert sum(map(len, SECTIONS.values())) == len(COMMANDS), "a command is in two sections"
 
 
 @pytest.mark.usefixtures("narrow")

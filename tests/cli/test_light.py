@@ -14,13 +14,13 @@ from tests.support.commands import AT, Run, environment
 from tests.support.setups.few_datasets import write_policy
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
-from tiering.query.stores.duck import _extension_path
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.settings import Settings
 
 NEVER = {"prefect", "great_expectations", "pandas", "pyarrow", "pyiceberg", "duckdb", "sqlalchemy", "numpy", "numba"}
 NEVER |= {"alembic"}
 DRIVERS = {"psycopg2", "pymongo", "botocore", "boto3", "redis", "asyncpg"}
-LIGHT = {"cli", "model", "policy", "embedded", "compat", "config", "context", "process"}
+LIGHT = {"cli", "model", "policy", "embedded", "upgrade", "config", "context", "process"}
 """Of the other packages, only the pure `plan` may be imported."""
 
 LISTS_IMPORTS = """
@@ -84,14 +84,13 @@ def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_p
     assert run("install", "--class", "market_data").returncode == 0
     assert run("seed", "--symbols", "1", "--days", "1", "--class", "market_data", "--at", AT).returncode == 0
     for step in ("hot-to-warm", "warm-to-cold"):
-        found = imported_by(tmp_path, fresh_settings, "run", step, "--dataset", "market_bars", "--at", AT)
+        found = imported_by(tmp_path, fresh_settings, "run", shown_name(step), "--dataset", "market_bars", "--at", AT)
         assert not packages(found) & {"great_expectations", "prefect"}
     assert "pyiceberg.io.pyarrow" in found, "a file was committed"
     found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
     assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo"}
-    assert ("botocore.session" in found) == (_extension_path("httpfs") is None), "without httpfs, botocore reads S3"
     # This one leaves objects of DuckDB to the garbage collector.
-    assert "duckdb" in imported_by(tmp_path, fresh_settings, "query", "SELECT 1/0")
+    assert "duckdb" in imported_by(tmp_path, fresh_settings, "query", "SELECT 1/0", "--engine", "duckdb")
 
 
 @pytest.mark.slow
@@ -100,14 +99,15 @@ def test_a_query_gives_the_same_values_without_pandas(run, fresh_settings, tmp_p
     assert run("install", "--class", "market_data").returncode == 0
     values = "interval '1 month 2 days 3.5 seconds' AS a, timestamptz '2024-01-01' AS b, 1.50 AS c"
     nanoseconds = "'2024-01-01 00:00:00.123456789'::timestamp_ns AS d"
+    in_duckdb = [f"SELECT {values}, {nanoseconds}", "--engine", "duckdb"]
     variables = environment(fresh_settings)
-    for arguments in ([f"SELECT {values}, {nanoseconds}"], [f"SELECT {values}", "--engine", "postgres"]):
+    for arguments in (in_duckdb, [f"SELECT {values}", "--engine", "postgres"]):
         for options in (["--json"], ["--out", "-"]):
             words = ["query", *arguments, *options]
             done = run_program([sys.executable, "-c", LISTS_IMPORTS, *words], tmp_path, variables)
             assert done.returncode == 0, done.stderr
             assert done.stdout.splitlines() == run(*words).stdout.splitlines()
-    imported_by(tmp_path, fresh_settings, "query", f"SELECT {values}, {nanoseconds}", "--out", "values.xlsx")
+    imported_by(tmp_path, fresh_settings, "query", *in_duckdb, "--out", "values.xlsx")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`tiering help`, the names that help shows, the older names, and the warning in the help of --at."""
+"""`tiering help`, the names that help shows, and the warning in the help of --at."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import pytest
 from infra.site.commands_page import walk
 from tests.support.commands import AT, document
 from tiering.cli import commands
-from tiering.cli.lifecycle.transitions import ACCEPTED_TRANSITIONS, planned_name
+from tiering.cli.lifecycle.transitions import SHOWN_TRANSITIONS, planned_name
 from tiering.model import Transition
 
 EVERY = dict(walk())
 ONLY_PREVIEW = {"tiering explain", "tiering init", "tiering preload show"}
-PLANNED = [kind for kind in Transition if kind not in (Transition.DELETE, Transition.UNTIER)]
+PLANNED = [kind for kind in Transition if kind not in (Transition.CORRECTION, Transition.UNTIER)]
 
 
 def help_of(words, capsys):
@@ -20,7 +20,7 @@ def help_of(words, capsys):
     return capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["", "restore", "backups", "backups verify", "migration begin", "help"])
+@pytest.mark.parametrize("name", ["", "restore", "backups", "backups verify", "enum-migration begin", "help"])
 def test_help_is_a_command(name, capsys):
     text = help_of(f"help {name}", capsys)
     assert text.startswith(f"Usage: tiering {name}")
@@ -54,35 +54,13 @@ def test_every_command_that_writes_says_that_at_is_no_simulation():
     assert {path for path, text in texts.items() if "changes are real and happen now" not in text} == ONLY_PREVIEW
 
 
-@pytest.mark.parametrize(
-    ("older", "current"),
-    [
-        ("warm", "warm-cache"),
-        ("compose", "recover-compose"),
-        ("migration", "enum-migration"),
-        ("verify", "backups verify"),
-    ],
-)
-def test_an_older_name_is_the_same_command_but_is_not_listed(older, current, capsys):
-    assert f"tiering {older}" not in EVERY
-    descriptions = [help_of(f"{name} --help", capsys).partition("\n\n")[2] for name in (older, current)]
-    assert descriptions[0] == descriptions[1]
-
-
 @pytest.mark.parametrize("skips_warm", [False, True])
 @pytest.mark.parametrize("transition", PLANNED)
 def test_run_accepts_every_name_that_plan_prints(transition, skips_warm):
     name = planned_name(transition, skips_warm)
-    for word in (name, transition.value):  # the table has the first, and JSON the second
-        assert EVERY["tiering run"].make_context("run", [word]).params["transition"] == word
+    assert EVERY["tiering run"].make_context("run", [name]).params["transition"] == name
     goes_to_lake = skips_warm and transition is Transition.HOT_TO_WARM
-    assert ACCEPTED_TRANSITIONS[name] is (Transition.WARM_TO_COLD if goes_to_lake else transition)
-    assert ACCEPTED_TRANSITIONS[transition.value] is transition
-
-
-def test_the_help_of_run_shows_no_older_name(capsys):
-    text = help_of("help run", capsys)
-    assert [name for name in ("warm-to-cold", "hot-to-cold", "archive") if name in text] == []
+    assert SHOWN_TRANSITIONS[name] is (Transition.WARM_TO_COLD if goes_to_lake else transition)
 
 
 @pytest.mark.parametrize("name", ["delete", "untier"])
@@ -92,7 +70,7 @@ def test_run_refuses_the_moves_that_are_never_planned(name, capsys):
 
 
 @pytest.mark.slow
-def test_older_transition_names_give_the_same_json_and_hot_to_cold_leaves_warm_rows(run, install):
+def test_the_json_of_run_has_the_stored_name_of_the_move(run, install):
     def move(*words):
         return document(run("run", *words, "market_bars", "--at", AT, "--json"))
 
@@ -100,6 +78,4 @@ def test_older_transition_names_give_the_same_json_and_hot_to_cold_leaves_warm_r
     assert run("seed", "--symbols", "1", "--days", "1", "--at", AT).returncode == 0
     assert move("hot-to-warm")["receipts"]
     assert " to-cold " in run("plan", "market_bars", "--at", AT).stdout
-    assert move("hot-to-cold")["receipts"] == []
-    assert move("to-cold", "--dry-run") == move("warm-to-cold", "--dry-run")
     assert {receipt["transition"] for receipt in move("to-cold")["receipts"]} == {"warm-to-cold"}

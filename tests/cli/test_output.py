@@ -10,6 +10,7 @@ import pytest
 from tests.support.commands import AT, Run
 from tests.text.outputs import terminal
 from tiering.cli import output
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.cli.table import format_value
 from tiering.model.text import format_bytes, significant
 from tiering.monitor.plan.metrics import format_seconds
@@ -87,7 +88,7 @@ def test_commands_fit_the_terminal_and_read_well(run: Run, monkeypatch: pytest.M
     check(f"seed --class market_data --symbols 1 --days 1 --at {AT}", 80)
     for transition in ("hot-to-warm", "compress", "warm-to-cold"):
         check(f"plan {bars}", 80, 120)
-        check(f"run {transition} {bars}", 80)
+        check(f"run {shown_name(transition)} {bars}", 80)
     for line in (f"explain market_bars --all --at {AT}", f"placement {bars}", "sweep --dry-run", f"fsck --at {AT}"):
         check(line, 80, 120)
     check("policies lint", 80, 120)

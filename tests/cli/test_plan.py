@@ -69,7 +69,9 @@ def test_invalid_plan_arguments_are_reported(
 
 
 @pytest.mark.slow
-def test_a_unit_that_waits_for_newer_rows_has_no_next_change_in_the_past(seeded: Run) -> None:
+def test_a_unit_that_waits_for_newer_rows_has_no_next_change_in_the_past(seeded: Run, tmp_path: Path) -> None:
+    with (tmp_path / "policies.yaml").open("a") as policy:
+        policy.write("age_from: newest_row\n")  # under no other rule does a unit wait for newer rows
     lines = seeded("plan", "--dataset", "market_bars", "--at", "2099-01-01T00:00Z").stdout.splitlines()
     [line] = [line for line in lines if " hot " in line and " newest " in line]
     assert not re.search(r"\d{4}-\d\d-\d\d", line)

@@ -60,8 +60,10 @@ def test_a_dataset_that_was_removed_from_the_policy_is_not_forgotten_silently(pr
     project.write_policy()
     warning = "logins has moved rows, but is no longer in"
     assert warning in project.tiering("run", "--at", AT).stderr
-    assert warning in project.tiering("query", "SELECT count(*) FROM public.Logins").stderr
-    assert project.tiering("query", "SELECT count(*) FROM orders").stderr == ""
+    project.sql("CREATE VIEW recent AS TABLE logins")
+    for table, engine in (("public.Logins", "auto"), ("recent", "auto"), ("logins", "postgres"), ("logins", "duckdb")):
+        assert warning in project.tiering("query", f"SELECT count(*) FROM {table}", "--engine", engine, code=2).stderr
+    assert project.tiering("query", "SELECT count(*) AS logins FROM orders").stderr == ""
 
 
 @slow
@@ -264,8 +266,6 @@ def stack_project(project, fresh_settings):
     """A project with the `.env` that `tiering stack up` writes, which suits the built-in policy too."""
     Installation.configured(fresh_settings, project.directory)
     (project.directory / "deployments" / "policies.yaml").unlink()
-    with (project.directory / ".env").open("a") as file:
-        file.write("TIERING_SHIPPED_POLICY=0.4\n")
     project.variables = project.new_terminal
     return project
 
@@ -297,17 +297,14 @@ def test_install_finds_policies_yaml_also_in_a_terminal_that_has_forgotten_the_v
         "audit_log"
     ]
     assert project.relations() == relations
-    assert "TIERING_POLICIES=policies.yaml" in (project.directory / ".env").read_text()
 
 
 @slow
-def test_an_installed_trading_stack_ignores_a_stray_policy_and_runs_without_asking(stack_project):
+def test_init_does_not_replace_the_policy_of_an_installed_trading_stack_which_runs_without_asking(stack_project):
     project = stack_project
-    installed = project.tiering("install", "--json").stdout
+    project.tiering("install")
     settings = (project.directory / ".env").read_text()
-    project.write_policy()
-    again = project.tiering("install", "--json")
-    assert (again.stdout, "policies.yaml is ignored" in again.stderr) == (installed, True)
+    assert "would replace the built-in policy" in project.tiering("init", "orders", code=2).stderr
     assert "market_bars" in project.tiering("policies", "lint").stdout
     assert project.run()["installed"] == []
     assert (len(project.hot_ids()), (project.directory / ".env").read_text()) == (61, settings)

@@ -156,8 +156,9 @@ def test_a_future_date_asks_on_a_terminal(site):
     assert (code, printed, site.count("index_bars")) == (1, b"", 20)
     assert "index_bars/1960-01-01" in shown
     assert "[y/N]" in shown
-    code, printed, _ = on_terminal(site, b"y\n", *expiring)
-    assert (code, printed[:1], site.count("index_bars")) == (0, b"{", 10)
+    code, printed, shown = on_terminal(site, b"y\n", *expiring)
+    assert (code, printed[:1], site.count("index_bars")) == (1, b"{", 10)
+    assert "is not confirmed" in shown, "the rows of 2026 do not expire early"
 
     site.sql("UPDATE tiering.trash SET trashed_at = %s, keep_until = NULL", (NOW,))
     code, _, shown = on_terminal(site, b"\x04", "sweep")

@@ -22,7 +22,7 @@ datasets:
 DEFINITIONS = {
     TABLE: "{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}",
     DOCUMENTS: """{class: user_data, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d,
-        fields: {person: text, note: text}, subject: person, overrides: {compression: never}}""",
+        fields: {person: text, note: text}, subject: person, late: replace, overrides: {compression: never}}""",
 }
 TODAY = datetime(2024, 3, 20, 12, tzinfo=UTC)
 

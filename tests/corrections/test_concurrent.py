@@ -10,6 +10,7 @@ from tests.corrections.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, TODAY
 from tests.corrections.stopped_moves import stop_before_commit, stores_of
 from tests.suites.history.kill import run_killed
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
+from tests.support.stale_reads import query_site_as_stored
 from tiering.context import reuse_stores
 from tiering.corrections import api
 from tiering.corrections.condition import build_condition
@@ -114,7 +115,10 @@ def test_a_delete_that_is_killed_again_and_again_finishes_and_never_shows_an_old
         world = SimpleNamespace(site=site, directory=site.directory, mongo=lambda _: client.get_default_database())
         for change in count(1):
             ran = run_killed(world, words, change)
-            seen = set(site.rows(dataset))
+            stored = query_site_as_stored(site, f"SELECT person, ts, note FROM {dataset}")
+            seen = {((person, (TODAY - at).days), note) for person, at, note in stored}
+            if 0 < len(seen.intersection(gone.items())) < len(gone):
+                assert "tiering undo --delete" in site.tiering("query", f"SELECT count(*) FROM {dataset}").err
             assert set(site.expected[dataset].items()) <= seen <= {*site.expected[dataset].items(), *left}, change
             left &= seen
             if ran:

@@ -28,15 +28,13 @@ def test_a_regular_expression_matches_a_part_of_the_text(site):
 
 
 @pytest.mark.slow
-def test_conditions_select_the_rows_that_they_select_in_the_twin(fresh_settings, tmp_path, caplog):
+def test_conditions_select_the_rows_that_they_select_in_the_twin(fresh_settings, tmp_path):
     with reuse_stores(), ReportingInstallation.open(without_mongo(fresh_settings), tmp_path, DASHBOARD) as site:
         site.both("UPDATE events SET amount = 'NaN' WHERE id = 4000")
-        caplog.clear()
         for where in CONDITIONS:
             ids = [str(id_) for (id_,) in site.twin(f"SELECT id FROM events WHERE {where} ORDER BY id")]
             ran = site.ok("delete", "events", "--where", where, "--dry-run", "--json")
             assert (ran.json["row_count"], [row["id"] for row in ran.json["examples"]]) == (len(ids), ids[:5]), where
-            assert "SUMMARIZE" not in ran.err + caplog.text
         assert site.tiering("delete", "events", "--where", "id NOT IN (SELECT id FROM public.events)").code == 2
 
         where = " OR ".join(CONDITIONS[:2])

@@ -106,6 +106,7 @@ def test_a_new_hold_keeps_warm_documents(notes):
 
 @pytest.mark.parametrize(("age", "where"), [(DUE, "note = 'partial'"), (WARM, "note = 'other'")], ids=["hot", "moved"])
 def test_either_part_of_a_split_document_stops_the_selection(notes, age, where):
+    notes = notes.with_conflicts()
     notes.hot.insert_one({"_id": f"anna {WARM}", "ts": time_of(DUE), "note": "partial"})
     condition = build_condition(notes.stores, notes.dataset, where, TODAY)
     unit = notes.unit(age)

@@ -4,11 +4,9 @@ from contextlib import closing
 
 import pytest
 
-from flows.update import update
 from tests.corrections.notes import DOCUMENTS, HOT, TODAY, WARM, time_of
 from tests.corrections.orders import HALVE, Orders, list_commands, list_options, saved_orders
 from tests.lifecycle.saved_stores import SavedStores
-from tests.suites.history.flow_calls import call_flow
 from tests.support.growth import calls
 from tests.support.setups.few_datasets import without_mongo
 
@@ -256,26 +254,6 @@ def test_other_triggers_and_rules_can_only_be_suppressed(orders):
     orders.compare()
     assert orders.sql("TABLE public.changes") == []
     assert orders.sql("SELECT tgenabled FROM pg_trigger WHERE tgname = 'record it'") == [("A",)]
-
-
-def test_the_flow_has_the_same_choices(orders, session_prefect):
-    def run(**choices):
-        statement = {"dataset": "orders", "assignments": ["total = total / 2"], "where": "true"}
-        return call_flow(session_prefect, orders, update, **statement, **choices)
-
-    orders.sql(TOUCH)
-    orders.both(TRIGGER)
-    assert "more than the maximum of 5" in run(suppress=["all"], max_rows=5).err
-    assert run(fire=["touch"]).code == 0
-    orders.sql("UPDATE orders SET status = 'paid' WHERE id = 5; UPDATE plain SET status = 'paid' WHERE id = 5")
-    number = orders.sql("SELECT max((details ->> 'update')::int) FROM tiering.audit")[0][0]
-    assert orders.tiering("undo", "--update", number).code == 1
-
-    assert "had to skip 1 selected row" in run(fire=["touch"]).err
-    assert run(fire=["touch"], skipped_rows="leave").code == 0
-
-    orders.sql("UPDATE plain SET total = total / 2")
-    orders.compare(WAS_TOUCHED)
 
 
 def test_an_update_is_undone_after_a_trigger_was_added(orders):

@@ -17,6 +17,7 @@ from tests.corrections.tiered_notes import (
 )
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tiering import errors
 from tiering.corrections import api
 from tiering.corrections.condition import build_condition
@@ -133,7 +134,7 @@ def test_nothing_is_deleted_while_the_stores_diverge(notes):
     with pytest.raises(errors.NotReconciled):
         delete_from_unit(request, target)
 
-    assert notes.sql("SELECT count(*) FROM live.visits WHERE person = 'anna'") == [(2,)]
+    assert notes.sql(f"{OMIT_COLD_ROWS} SELECT count(*) FROM live.visits WHERE person = 'anna'") == [(2,)]
 
 
 def test_a_running_move_keeps_its_unit(notes):

@@ -262,8 +262,8 @@ def test_nothing_expires_from_a_replaced_table_until_its_owner_answers(site):
     site.sql(f"DROP TABLE orders CASCADE; CREATE TABLE orders {site.tables['orders']}")
     site.write(YOUNG_DAY, [1])
     assert "--keep-rows" in site.run_expiry(13).err
-    assert site.count("orders", "tenant = 1") == 2
     site.ok("convert", "orders", "--keep-rows")
+    assert site.count("orders", "tenant = 1") == 2
     assert site.run_expiry(13).code == 0
     assert site.count("orders", "tenant = 1") == 1
 
@@ -280,6 +280,8 @@ def test_units_are_read_again_when_another_column_takes_the_tenants_name(site):
 
 @pytest.mark.slow
 def test_a_newest_row_that_only_the_statistics_have_makes_nothing_due(site):
+    with (site.directory / "deployments" / "policies.yaml").open("a") as policy:
+        policy.write("\nage_from: newest_row\n")  # only this rule reads the newest row from the statistics
     site.sql("DROP INDEX orders_at_idx; CREATE INDEX ON orders USING brin (at)")
     site.sql("ALTER TABLE orders SET (fillfactor = 10, autovacuum_enabled = off)")
     site.write(0, [1, 2])

@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from tests.corrections.notes import COLD, DEFINITIONS, HOT, POLICY, TABLE, TODAY, WARM, time_of
@@ -57,6 +57,11 @@ class TieredNotes:
 
     def of(self, name):
         return TieredNotes(self.stores, self.stores.policies.dataset(name))
+
+    def with_conflicts(self):
+        """Return the same notes under a policy by which a rewritten document does not replace its moved version."""
+        dataset = replace(self.dataset, late="accept")
+        return TieredNotes(replace(self.stores, policies=replace(self.stores.policies, datasets=(dataset,))), dataset)
 
     def sql(self, statement, parameters=None):
         with self.stores.hot.transaction("test", self.dataset.name) as connection, connection.cursor() as cursor:

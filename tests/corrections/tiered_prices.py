@@ -2,10 +2,10 @@
 
 from tests.corrections.notes import COLD, HOT, TODAY, WARM, time_of
 from tests.corrections.tiered_notes import PEOPLE, open_notes
+from tests.support.stale_reads import query_as_stored
 from tiering.cli.output import progress
 from tiering.corrections import UndoSelection, UpdateStatement, select_update, undo_selected, update_rows
 from tiering.model import Transition
-from tiering.query.api import query
 
 AGES = (HOT, WARM, COLD)
 DEFINITION = """{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}"""
@@ -54,10 +54,10 @@ def write_price(notes, age, price, person="anna", note="first"):
 
 
 def read_prices(notes, person="anna", column="price"):
-    """Return a person's values by age, as a query of all tiers shows them."""
-    rows = query(notes.stores, f"SELECT ts, {column} AS value FROM {notes.dataset.name} WHERE person = '{person}'")
-    values = {(TODAY - row["ts"]).days: row["value"] for row in rows.to_pylist()}
-    assert len(values) == rows.num_rows
+    """Return a person's values by age, as all tiers store them, even while an update is unfinished."""
+    rows = query_as_stored(notes.stores, f"SELECT ts, {column} FROM {notes.dataset.name} WHERE person = '{person}'")
+    values = {(TODAY - at).days: value for at, value in rows}
+    assert len(values) == len(rows)
     return values
 
 

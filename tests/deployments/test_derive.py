@@ -12,7 +12,7 @@ from tiering.errors import PolicyError
 from tiering.policy.parser import parse_policies
 
 MOVES = {"hot-to-warm/telemetry", "warm-to-cold/telemetry", "expire/telemetry"}
-MINIMAL = MOVES | {"sweep/all", "reconcile/all", "compact/all", "scrub/all", "rehydrate/range", "update/on-demand"}
+MINIMAL = MOVES | {"sweep/all", "reconcile/all", "compact/all", "scrub/all", "rehydrate/range"}
 BACKUPS = {"backup/postgresql-full", "backup/lake-full", "backup-retention/all", "log-gaps/all", "recover/on-demand"}
 BACKUPS |= {"repair/on-demand"}
 ALONE = ("hot_mongo_url", "redis_url")

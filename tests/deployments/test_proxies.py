@@ -19,13 +19,12 @@ CLIENTS = """
 import sys
 from tiering.config.prefect_api import URL, PrefectServer
 from tiering.context import open_current_stores
-from tiering.query.stores.duck import hash_object
 
 for url in sys.argv[1:]:
     PrefectServer({URL: url}).request("GET", "/health")
 with open_current_stores() as stores:
     stores.objects.require_bucket()
-    assert hash_object(stores.objects, "probe")
+    assert stores.objects.digest("probe")
 """
 REMOTE = "http://prefect.invalid/api"
 FORMS = {

@@ -31,7 +31,14 @@ def test_exported_settings_are_named_and_required_but_not_printed(tmp_path):
     unit, note = print_unit(tmp_path, TIERING_FAN_OUT="2", TIERING_HOT_PG_URL="postgresql://u:hunter2@db.invalid/x")
     assert f" up --foreground --dir {tmp_path}/.stack\n" in unit
     assert "EnvironmentFile=/etc/default/tiering\n" in unit
-    assert "not in .env: TIERING_HOT_PG_URL." in note
+    assert "would lack them: TIERING_HOT_PG_URL." in note
+    assert "hunter2" not in unit + note
+
+
+def test_the_credentials_of_drivers_and_clouds_are_named_too(tmp_path):
+    names = ["AWS_PROFILE", "AWS_SECRET_ACCESS_KEY", "AZURE_CLIENT_ID", "PGPASSWORD", "PGSSLROOTCERT", "https_proxy"]
+    unit, note = print_unit(tmp_path, PGTZ="UTC", **dict.fromkeys(names, "hunter2"))
+    assert [name for name in [*names, "PGTZ"] if name in note] == names
     assert "hunter2" not in unit + note
 
 
@@ -62,16 +69,12 @@ def test_each_service_that_up_does_not_start_gets_a_unit(tmp_path):
         "tiering-wal-hot": "stream postgresql --source hot",
         "tiering-wal-warm": "stream postgresql --source warm",
         "tiering-oplog": "stream mongodb",
-        "tiering-heartbeat": "heartbeat",
     }
     printed = site.ok("systemd")
     assert re.search("Wants=(.*)", printed.out)[1].split()[1:] == [f"{name}.service" for name in commands]
     assert "--into" in printed.err
     assert site.tiering("systemd", "--into", ".env").code == 2
     assert not (tmp_path / ".stack").exists()
-
-    site.set_policy(("\nschedules:\n", "\ndefaults: 0.9\nschedules:\n"))
-    assert list_commands(site).keys() == {"tiering", *commands} - {"tiering-heartbeat"}
 
 
 def test_a_region_gets_a_unit_for_the_guard_that_spares_its_watchdog(tmp_path):

@@ -200,9 +200,9 @@ def restart_services(site, **variables):
     return run_up(site, **variables)
 
 
-def run_up(site, **variables):
+def run_up(site, code=0, **variables):
     done = run_program(command_of("tiering.cli", "up", "--json"), site.directory, site.environment | variables)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == code, done.stderr
     return json.loads(done.stdout), done.stderr
 
 
@@ -211,11 +211,7 @@ def test_up_waits_for_the_monitor_at_the_users_address_and_says_if_it_does_not_a
     port = choose_port(set())
     settings = {"TIERING_MONITOR_LISTEN": f"127.0.0.1:{port}", "TIERING_MONITOR_LOGIN": "me:mine"}
     with socket.create_server(("127.0.0.1", port)):
-        document, printed = restart_services(site, **settings)
-        policy = site.directory / "deployments" / "policies.yaml"
-        policy.write_text(f"{policy.read_text()}strict_exit_codes: true\n")
-        assert "monitor does not answer" in site.run("up", code=1).stderr
-        policy.write_text(policy.read_text().removesuffix("strict_exit_codes: true\n"))
+        document, printed = restart_services(site, code=1, **settings)
     assert "monitor does not answer" in printed
     assert list(document["not_answering"]) == ["monitor"]
     assert "in use" in document["not_answering"]["monitor"]

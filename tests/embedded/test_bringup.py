@@ -163,15 +163,6 @@ def test_up_starts_backups_archiving_and_the_heartbeat(project: Path) -> None:
     beats.database.close()
 
 
-def test_old_entry_point_still_shows_status(project: Path) -> None:
-    command = [sys.executable, "-m", "deployments.bringup", "--dir", ".stack", "status"]
-    environment = os.environ | {"PYTHONPATH": str(bringup.PROJECT)}
-    shown = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=True).stdout
-    worker = Stack(project / ".stack").state.process(bringup.WORKER)
-    assert worker is not None
-    assert str(worker.pid) in shown
-
-
 def test_the_ui_is_served_from_the_stack_and_not_from_the_installation(project: Path) -> None:
     request = urllib.request.Request(bringup.ui_url(project / ".stack") + "/dashboard", headers={"Accept": "text/html"})
     with urllib.request.urlopen(request, timeout=20) as answer:

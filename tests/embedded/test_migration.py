@@ -23,11 +23,17 @@ from tests.suites.upgrade.releases import secantus_directory
 from tests.support.seeds import choose_seed
 from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
-from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError
-from tiering.embedded.migration.secantus import KEPT_NAME, NEEDS_BACKUP, SOURCE_NAME, TARGET_NAME, needs_migration
 from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 from tiering.embedded.state import StackState
+from tiering.upgrade.stack.secantusdb import (
+    KEPT_NAME,
+    NEEDS_BACKUP,
+    SOURCE_NAME,
+    TARGET_NAME,
+    find_secantus,
+    needs_migration,
+)
 
 pytestmark = pytest.mark.slow
 PROJECT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.embedded.state import ProgramOrigin, ServerProgram
-from tiering.embedded.writers import detect_writer
+from tiering.upgrade.stack.writers import detect_writer
 
 STRAYS = {
     "postgres": "postgres (PostgreSQL) 18.9",

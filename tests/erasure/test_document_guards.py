@@ -61,6 +61,7 @@ def test_a_collection_whose_documents_are_all_spared_does_not_count_as_erased(no
 
 
 def test_a_document_that_an_upsert_has_split_stops_the_erasure(notes):
+    notes = notes.with_conflicts()
     notes.hot.insert_one({"_id": f"anna {WARM}", "note": "partial"})
 
     with pytest.raises(errors.DocumentConflict):

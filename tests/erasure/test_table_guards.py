@@ -10,6 +10,7 @@ from tests.corrections.tiered_notes import DAMAGE_STAGE_TABLES, DUE, EVERYBODY, 
 from tests.erasure.erasure_steps import BegunErasure, request_for
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tiering import errors
 from tiering.erasure import tables, warm_units
 from tiering.erasure.api import erase_people, erase_person, reapply_erasures
@@ -157,7 +158,7 @@ def test_nobody_is_erased_while_the_stores_diverge(notes):
     with pytest.raises(errors.NotReconciled):
         erase_person(notes.stores, DataSubject("anna"), "a request", "test", TODAY)
 
-    assert notes.sql("SELECT count(*) FROM live.visits WHERE person = 'anna'") == [(2,)]
+    assert notes.sql(f"{OMIT_COLD_ROWS} SELECT count(*) FROM live.visits WHERE person = 'anna'") == [(2,)]
     assert notes.sql("TABLE tiering.erasure") == []
 
 

@@ -100,6 +100,7 @@ def test_services_are_ready_only_while_each_of_them_works(
 ) -> None:
     variables = inherited_environment() | environment(fresh_settings) | {"PREFECT_HOME": str(tmp_path)}
     variables["TIERING_MONITOR_LISTEN"] = "nowhere"
+    variables["TIERING_MONITOR_LOGIN"] = "me:secret"
 
     def container(*names: str) -> ServerCommand:
         arguments = launched(PROJECT, "deployments.resident", "--home", str(tmp_path), *names)

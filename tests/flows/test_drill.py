@@ -275,13 +275,13 @@ def test_a_partial_outage_chooses_mongodb_only_if_it_is_empty(fresh_settings: Se
         assert choose().into == {"mongodb/main": "env:TIERING_HOT_MONGO_URL"}
 
 
-def test_a_recovery_of_redis_can_leave_sessions_out(fresh_settings: Settings, prefect: None, tmp_path: Path) -> None:
+def test_a_recovery_of_redis_leaves_sessions_out(fresh_settings: Settings, prefect: None, tmp_path: Path) -> None:
     with one_redis("--repl-diskless-sync-delay", "0") as server, Redis(port=server.port) as redis:
         site = Installation.configured(fresh_settings, tmp_path)
         redis.mset({"session:ann": "logged out since", "other": "kept"})
         with site.entered():
             take_redis_backup(open_configured_catalogue()[1], server.url, "main", datetime.now(UTC))
             redis.flushall()
-            run = partial(recover, into={"redis": server.url.get_secret_value()}, sessions=False, return_state=True)
+            run = partial(recover, into={"redis": server.url.get_secret_value()}, return_state=True)
             assert answered(run, lambda phrase: phrase).is_completed()
         assert redis.keys() == [b"other"]

@@ -128,7 +128,7 @@ def test_a_bad_unit_is_quarantined_visibly_in_every_run(world: InstalledTable) -
     assert ended.message.startswith(f"1 unit done; 1 in quarantine until `tiering release`: {unit}; hot-to-warm: ")
     told = artifact("quarantine-market-bars-2024-05-21-g1")
     assert "3 violations" in told
-    assert "symbol=S1" in told
+    assert "S1" not in told, "an erasure could not remove a sample row from Prefect"
     assert {row["state"] for row in artifact("hot-to-warm-market-bars")} == {"COMMITTED", "QUARANTINED"}
 
     again = run(hot_to_warm, dataset=BARS)

@@ -55,7 +55,7 @@ def test_example_moves_a_good_file_and_only_its_units(world, tmp_path):
     world.insert_day(datetime(2023, 12, 1, tzinfo=UTC), symbols=1, minutes=1)
     ended = ingest(tmp_path, BARS_CSV)
     assert (ended.is_completed(), ended.message) == (True, PRINTED.strip())
-    assert states(world) == [(day, "hot-to-warm", "COMMITTED") for day in ("2024-01-02", "2024-01-03")]
+    assert states(world) == [(day, "hot-to-warm", "COMMITTED") for day in ("2024-01-02", "2024-01-03", "2024-02-01")]
     assert len(world.rows()) == 4
 
 
@@ -66,7 +66,7 @@ def test_example_fails_for_a_file_that_is_quarantined(world, tmp_path):
         ended = ingest(tmp_path, bad)
         assert ended.is_failed()
         assert ended.message.startswith("in quarantine: {'market_bars/2024-01-03': ")
-        assert [state for _, _, state in states(world)] == ["COMMITTED", "QUARANTINED"]
+        assert [state for _, _, state in states(world)] == ["COMMITTED", "QUARANTINED", "COMMITTED"]
         assert len(world.rows()) == 3
 
 

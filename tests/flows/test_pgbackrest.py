@@ -272,7 +272,7 @@ def test_gaps_and_damage_are_reported_and_an_unreadable_repository_condemns_no_b
     configuration = server.configuration.read_text()
     for wrong in ("cipher-pass=not-", "cipher-pass "):
         server.configuration.write_text(configuration.replace("cipher-pass=", wrong))
-        refused = shop.tiering("verify", "--store", "postgresql", "--prove", "--json")
+        refused = shop.tiering("backups", "verify", "--store", "postgresql", "--prove", "--json")
         assert refused.code in (1, 2)
         assert PASSPHRASE not in refused.out + refused.err
         assert states(shop) == ["UPLOADED"]
@@ -294,7 +294,7 @@ def test_gaps_and_damage_are_reported_and_an_unreadable_repository_condemns_no_b
     assert "the repository lacks the WAL" in archive_problems(shop)
 
     next(server.directory.glob("repository/backup/shop/*F/bundle/1")).unlink()
-    assert shop.tiering("verify", "--store", "postgresql", "--prove").code == 3
+    assert shop.tiering("backups", "verify", "--store", "postgresql", "--prove").code == 3
     assert states(shop) == ["FAILED"]
     with ArchivedServer(server.programs) as other:
         other.create()

@@ -43,7 +43,7 @@ def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: In
     shown = artifact("placement-market-bars")
     assert shown[0]["subject"] == "market_bars 2024-06-12T00:00Z"
     assert shown[0]["heat"] == "336.7/day (> 100/day): +60"
-    assert (shown[0]["age"], shown[0]["importance"]) == ("7.0 d (7d to 2y): +0", "important (as declared): +0")
+    assert (shown[0]["age"], shown[0]["importance"]) == ("7.5 d (7d to 2y): +0", "important (as declared): +0")
     assert (shown[0]["total"], shown[0]["belongs"], shown[0]["does"]) == (60, "hot", "pin")
     assert run(placement, dataset=BARS).message == "0 dates changed"
     ended = run(hot_to_warm, dataset=BARS)

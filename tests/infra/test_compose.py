@@ -17,6 +17,7 @@ from tests.infra.checkers import INFRA, planted, run
 from tests.infra.manifests import COMPOSE, SERVICES
 from tiering.embedded.install.lock import LOCKS, read_lock
 from tiering.settings import Settings, load_settings
+from tiering.upgrade.readers.shipped_policy import RELEASE_VARIABLE
 
 STORES = {
     "postgres",
@@ -77,6 +78,7 @@ def test_every_image_has_a_version() -> None:
 def test_our_containers_get_every_setting_and_can_write_nowhere_else(name: str) -> None:
     service = SERVICES[name]
     wanted = {f"TIERING_{field.upper()}" for field in Settings.model_fields.keys() - OF_THE_IMAGE}
+    wanted.add(RELEASE_VARIABLE)  # an upgraded `.env` may have it
     assert {variable for variable in service["environment"] if variable.startswith("TIERING_")} == wanted
     assert service["read_only"]
     scratch = "${TIERING_SCRATCH_DIR:-scratch}:" + service["environment"]["TIERING_SCRATCH_DIR"]

@@ -170,7 +170,7 @@ def test_a_lost_host_returns_from_the_kit_although_its_recovery_is_interrupted(s
     part = site.vault / site.catalogue().backups(StoreName.MONGODB, "main")[-1].objects[1].name
     hidden = part.rename(site.vault.parent / "hidden")
     assert "To continue, run" in site.recover("--to", "latest").stderr
-    assert "recovery has not restored mongodb/main" in compose.tiering("recover", "compose", "--finish").stderr
+    assert "recovery has not restored mongodb/main" in compose.tiering("recover", "recover-compose", "--finish").stderr
     hidden.rename(part)
     repeated = site.recover("--to", "latest")
     assert repeated.returncode == 0, repeated.stderr + repeated.stdout

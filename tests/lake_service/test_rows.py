@@ -113,7 +113,8 @@ def test_it_follows_migrations_and_refuses_unconverted_values(fresh_settings, tm
         assert "tiering convert" in site.refusal()
         assert site.sql("SELECT count(id) FROM slice.cold") == [(101,)]
         assert site.tiering("convert", "t", "--set", "v = v * 100 + 0 / (id - 50)").code
-        assert site.refusal("SELECT id FROM slice.cold").startswith("55000")
+        assert site.refusal("SELECT v FROM slice.cold").startswith("55000")
+        assert site.sql("SELECT count(id) FROM slice.cold") == [(101,)]
         site.ok("convert", "t", "--set", "v = v * 100")
         site.assert_same()
         assert site.refusal(LISTED, old_files).startswith("40001")

@@ -21,6 +21,7 @@ class SavedStores:
         self._role_settings = []
         self._buckets = []
         self._documents = {}
+        self._validators = {}
 
     def reset(self, prepare):
         """Call `prepare` the first time, and afterwards restore what it left. Open connections are terminated."""
@@ -50,6 +51,7 @@ class SavedStores:
             self._buckets.append(_SavedBucket(s3, bucket))
         for collection in self._collections():
             self._documents[collection.name] = list(collection.find())
+            self._validators[collection.name] = collection.options().get("validator", {})
 
     def _restore(self):
         name = self._database
@@ -66,7 +68,9 @@ class SavedStores:
                 continue
             collection.delete_many({})  # the ledger knows the collection's UUID
             if documents := self._documents[collection.name]:
-                collection.insert_many(documents)
+                collection.insert_many(documents, bypass_document_validation=True)
+            if collection.options().get("validator", {}) != (validator := self._validators[collection.name]):
+                collection.database.command("collMod", collection.name, validator=validator, validationLevel="moderate")
 
     @contextmanager
     def _postgres(self):
@@ -77,7 +81,8 @@ class SavedStores:
         if self.settings.hot_mongo_url:
             with MongoClient(self.settings.hot_mongo_url.get_secret_value()) as client:
                 database = client.get_default_database()
-                for name in database.list_collection_names():
+                stored = {"type": "collection", "name": {"$ne": "system.views"}}
+                for name in database.list_collection_names(filter=stored):
                     yield database[name]
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-
+import psycopg2
 import pytest
 
 from tests.lifecycle.few_datasets import SmallInstallation
-from tests.support.setups.installation import NOW, days_ago
-from tests.support.tiered_bars import AGES, remarks, session, spread
-from tiering import access
+from tests.suites.hints.following import refusal_of
+from tests.support.setups.installation import NOW, OMIT_COLD_ROWS, days_ago
+from tests.support.stale_reads import query_site_as_stored
+from tests.support.tiered_bars import AGES, remarks, spread
+from tiering import access, errors
 
 COLUMNS = {
     "channel": "text NOT NULL DEFAULT 'web'",
@@ -39,7 +40,7 @@ def rows(site, statement):
 
 def assert_same_everywhere(site, columns, count=8):
     """The hot rows were in the table during the ALTER, so PostgreSQL itself gave them their values."""
-    groups = rows(site, f"SELECT count(*) FROM market_bars GROUP BY {', '.join(columns)}, _exact")
+    groups = rows(site, f"SELECT count(*) FROM market_bars GROUP BY {', '.join(columns)}")
     assert groups == [[count]]
     assert site.count("market_bars", "channel = 'web' AND fee > 1 AND flag AND plain IS NULL") == count
 
@@ -77,7 +78,8 @@ def test_older_rows_have_the_default_in_every_tier_and_keep_it(servers, request,
     assert_same_everywhere(site, COLUMNS)
     site.ok("rehydrate", "market_bars", "--from", days_ago(801), "--to", days_ago(799))
     listed = f"SELECT DISTINCT ROW({', '.join(COLUMNS)})::text FROM "
-    assert site.sql(listed + "live.market_bars", database="warm") == site.sql(listed + "hot.market_bars")
+    in_view = site.sql(f"{OMIT_COLD_ROWS} {listed} live.market_bars", database="warm")
+    assert in_view == site.sql(listed + "hot.market_bars")
 
     site.sql("ALTER TABLE hot.market_bars ALTER channel SET DEFAULT 'web', ALTER plain DROP DEFAULT")
     [(added_at,)] = site.sql("SELECT DISTINCT added_at::text FROM hot.market_bars")
@@ -95,7 +97,7 @@ def test_older_rows_have_the_default_in_every_tier_and_keep_it(servers, request,
 
 
 @pytest.mark.slow
-def test_values_that_cannot_be_known_are_named_in_a_warning(site, caplog):
+def test_values_that_cannot_be_known_are_refused(site, caplog):
     unknown = {
         "token": "uuid DEFAULT gen_random_uuid()",
         "number": "bigserial",
@@ -104,35 +106,29 @@ def test_values_that_cannot_be_known_are_named_in_a_warning(site, caplog):
     for name, definition in unknown.items():
         site.sql(f"ALTER TABLE hot.market_bars ADD {name} {definition}")
 
-    def warnings(statement):
-        caplog.clear()
-        with caplog.at_level(logging.WARNING):
-            return site.ok("query", statement).err + caplog.text
-
     for name in unknown:
-        assert f"column {name} of market_bars may be NULL" in warnings(f"SELECT count({name}) FROM market_bars")
+        refusal = refusal_of(site, "query", f"SELECT count({name}) FROM market_bars")
+        assert f"column {name} of market_bars has unknown values" in refusal
     site.ok("install")
-    assert "column token" in warnings("SELECT * FROM market_bars")
-    assert "may be NULL" not in warnings("SELECT sum(close) FROM market_bars")
-    assert "may be NULL" not in warnings(f"SELECT * FROM market_bars WHERE ts >= '{days_ago(1)}'")
-    with session(site) as run:
-        assert run("SELECT count(*), count(close) FROM live.market_bars") == [(6, 6)]
-        assert not run.notices
-        assert run("SELECT count(number) FROM live.market_bars") == [(2,)]
-        assert [notice.split(" may be NULL")[0] for notice in run.notices] == ["WARNING:  column number of market_bars"]
-    caplog.clear()
+    assert "column token" in refusal_of(site, "query", "SELECT * FROM market_bars")
+    assert len(rows(site, "SELECT close FROM market_bars")) == 8
+    assert len(rows(site, f"SELECT * FROM market_bars WHERE ts >= '{days_ago(1)}'")) == 2
+    assert site.sql(f"{OMIT_COLD_ROWS} SELECT count(*), count(close) FROM live.market_bars") == [(6, 6)]
+    with pytest.raises(psycopg2.Error, match="column number of market_bars has unknown values"):
+        site.sql(f"{OMIT_COLD_ROWS} SELECT count(number) FROM live.market_bars")
     with site.entered(), access.open_sync_access() as client:
-        assert len(client.read("market_bars", days_ago(50), NOW, columns=["token"], budget=120)) == 4
-    assert "column token of market_bars may be NULL" in caplog.text
+        with pytest.raises(errors.PermanentError, match="column token of market_bars has unknown values"):
+            client.read("market_bars", days_ago(50), NOW, columns=["token"], budget=120)
+        assert len(client.read("market_bars", days_ago(50), NOW, columns=["close"], budget=120)) == 4
     assert "columns changed" not in caplog.text, "the client reads the view"
-    assert "column spread of market_bars may be NULL" in remarks(site, "hot.market_bars")
+    assert "column spread of market_bars has unknown values" in remarks(site, "hot.market_bars")
 
     site.sql(
         """INSERT INTO hot.market_bars SELECT 'S' || n, 'US', '1d', ts, 10, 12, 9, 11, 100, 1100, 'test',
            gen_random_uuid(), n FROM generate_series(0, 1) n, unnest(%s) ts""",
         ([days_ago(age) for age in AGES.values() if age],),
     )
-    assert "may be NULL" not in warnings("SELECT * FROM market_bars")
+    assert len(rows(site, "SELECT * FROM market_bars")) == 8
 
 
 @pytest.mark.slow
@@ -168,8 +164,9 @@ def test_a_column_that_a_release_added_heals_where_it_can_and_is_reported(site):
     site.ok("install")
     site.sql("UPDATE tiering.lake_column SET initial_default = NULL, is_examined = false")
     site.ok("install")
-    healed = rows(site, "SELECT ts FROM market_bars WHERE channel = 'web' GROUP BY ts")
-    assert len(healed) == 3, "all but the uncompressed warm unit"
+    statement = "SELECT ts FROM market_bars WHERE channel = 'web' GROUP BY ts"
+    assert len(query_site_as_stored(site, statement)) == 3, "all but the uncompressed warm unit"
+    assert "tiering convert" in refusal_of(site, "query", statement)
     said = remarks(site, "hot.market_bars")
-    assert "column channel of market_bars may be NULL" in said
-    assert said.count("may be NULL") == 1
+    assert "column channel of market_bars has unknown values" in said
+    assert said.count("has unknown values") == 1

@@ -1,4 +1,4 @@
-"""With `defaults: 0.9`, the rows of an idle table move and expire, but not on the word of one clock."""
+"""The rows of an idle table move and expire, but not on the word of one clock."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -7,6 +7,7 @@ import pytest
 from tests.suites.hints.following import CHILD, CHILD_ENTRY, PARTITIONS, TwinTable, follow, printed_command, remedies_of
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
+from tests.support.undone import lose_databases
 from tiering.context import open_current_stores
 from tiering.monitor.overdue_rows import collect_overdue_rows
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
@@ -15,7 +16,6 @@ from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX
 
 pytestmark = pytest.mark.slow
 
-CALENDAR = ("shop: {", "defaults: 0.9\nshop: {")
 ONE_YEAR = ("retention: 10y", "retention: 1y")
 WITH_CHILD = ("datasets:\n", f"datasets:\n{CHILD_ENTRY}")
 THREE_YEARS_OLD = "UPDATE t SET at = at - interval '3 years';"
@@ -52,10 +52,10 @@ def record_last_run(site, at):
 def test_a_table_whose_newest_row_is_three_years_old_moves_completely_and_expires(create, is_partitioned):
     if is_partitioned:
         tables = ("t",)
-        site = create(CALENDAR, key="PRIMARY KEY (id, at)", partitions=OLD_PARTITIONS, change=THREE_YEARS_OLD)
+        site = create(key="PRIMARY KEY (id, at)", partitions=OLD_PARTITIONS, change=THREE_YEARS_OLD)
     else:
         tables = ("t", "child")
-        site = create(CALENDAR, WITH_CHILD, change=THREE_YEARS_OLD + CHILD)
+        site = create(WITH_CHILD, change=THREE_YEARS_OLD + CHILD)
     site.move("t", "hot-to-warm", "warm-to-cold")
     assert [site.count(name) for name in tables] == [0] * len(tables)
     assert [tiers(site, name) for name in tables] == [["cold"] * 3] * len(tables)
@@ -74,7 +74,6 @@ def test_a_table_whose_newest_row_is_three_years_old_moves_completely_and_expire
 def test_a_collection_whose_newest_document_is_three_years_old_moves_completely_and_expires(fresh_settings, tmp_path):
     class Clicks(OrdersInstallation):
         policy = """
-defaults: 0.9
 shop: {warm_to_cold: 3mo, retention: 1y, move_when: {is_open: false}}
 datasets:
   clicks: {class: shop, collection: clicks, time_column: at, key: [_id], unit: 1mo}
@@ -95,7 +94,7 @@ datasets:
 
 
 def test_a_jump_of_the_clock_holds_expiry_back_until_a_person_confirms_the_date(create):
-    site = create(CALENDAR, ONE_YEAR, WITH_CHILD, change=THREE_YEARS_OLD + CHILD)
+    site = create(ONE_YEAR, WITH_CHILD, change=THREE_YEARS_OLD + CHILD)
     last_run_at = datetime(2023, 6, 20, tzinfo=UTC)
     record_last_run(site, last_run_at)
     site.move("t", "hot-to-warm", "warm-to-cold")
@@ -122,7 +121,7 @@ def test_a_jump_of_the_clock_holds_expiry_back_until_a_person_confirms_the_date(
 
 
 def test_a_monthly_run_confirms_the_time_and_a_mistyped_year_expires_nothing(create):
-    site = create(CALENDAR, ONE_YEAR, change="DELETE FROM t; INSERT INTO t VALUES (1, '2200-01-05Z', 1, 'u')")
+    site = create(ONE_YEAR, change="DELETE FROM t; INSERT INTO t VALUES (1, '2200-01-05Z', 1, 'u')")
     began_at = clock_of(site).server_now
     record_last_run(site, began_at - timedelta(days=32))
     site.move("t", "hot-to-warm", at="2226-06-15T00:00Z")
@@ -133,7 +132,7 @@ def test_a_monthly_run_confirms_the_time_and_a_mistyped_year_expires_nothing(cre
 
 
 def test_a_clock_that_goes_back_leaves_the_confirmed_time(create):
-    site = create(CALENDAR)
+    site = create()
     later = clock_of(site).server_now + timedelta(days=400)
     record_last_run(site, later)
     site.move("t", "expire")
@@ -142,7 +141,7 @@ def test_a_clock_that_goes_back_leaves_the_confirmed_time(create):
 
 def test_tenants_expire_by_the_calendar_up_to_the_confirmed_time(create):
     by_tenant = ("unit: 1mo", "unit: 1mo, tenant_retention: {column: owner, keep: {u1: 1y}}")
-    site = create(CALENDAR, by_tenant, change=THREE_YEARS_OLD)
+    site = create(by_tenant, change=THREE_YEARS_OLD)
     record_last_run(site, datetime(2023, 6, 20, tzinfo=UTC))
     assert site.run("t", "expire").code == 1
     site.twin("DELETE FROM t WHERE owner = 'u1' AND id < 10")
@@ -153,26 +152,10 @@ def test_tenants_expire_by_the_calendar_up_to_the_confirmed_time(create):
     site.assert_same_answer("t")
 
 
-def test_without_the_key_overdue_rows_stay_and_are_reported(create):
-    site = create(ONE_YEAR, change=THREE_YEARS_OLD)
+def test_with_ages_from_the_newest_row_an_idle_table_keeps_its_rows_without_an_alert(create):
+    site = create(ONE_YEAR, ("shop: {", "age_from: newest_row\nshop: {"), change=THREE_YEARS_OLD)
     site.move("t", "hot-to-warm", "expire")
     assert tiers(site) == ["expired", "warm", "hot"]
-    (remark,) = [
-        remark for remark in site.tiering("doctor", "--json").json["remarks"] if remark["topic"] == "retention"
-    ]
-    assert (remark["verdict"], remark["text"].partition(" are ")[0]) == ("limit", "20 rows")
-    assert alerts(site) == [("RetentionOverdue", "t")]
-
-    site.set_policy(("shop: {", "age_from: newest_row\nshop: {"))
-    assert not alerts(site)
-    site.set_policy()
-    site.both("INSERT INTO t VALUES (99, now(), 0, 'u')")
-    assert not alerts(site)
-    site.both("DELETE FROM t WHERE id = 99")
-
-    site.set_policy(("shop: {", f"{remark['remedy'].split('`')[1]}\nshop: {{"))
-    site.move("t", "hot-to-warm", "expire")
-    assert tiers(site) == ["expired"] * 3
     assert not alerts(site)
 
 
@@ -180,7 +163,7 @@ def test_a_large_idle_table_without_an_index_on_the_time_moves_completely_and_ex
     large = """DROP INDEX t_at_idx; ALTER TABLE t SET (fillfactor = 10);
                INSERT INTO t SELECT n, '2023-06-02Z', n, repeat('u', 500) FROM generate_series(100, 9000) n;
                ANALYZE t"""
-    site = create(CALENDAR, ONE_YEAR, change=THREE_YEARS_OLD + large)
+    site = create(ONE_YEAR, change=THREE_YEARS_OLD + large)
     assert site.own("SELECT pg_relation_size('t')")[0][0] > SMALL_BYTES_MAX
     site.move("t", "hot-to-warm")
     assert not site.count("t")
@@ -188,3 +171,18 @@ def test_a_large_idle_table_without_an_index_on_the_time_moves_completely_and_ex
     assert not site.ok("run", "hot-to-warm", "--at", NOW, "--json").json["receipts"]
     site.move("t", "expire")
     assert site.query("SELECT count(*) FROM t") == [(0,)]
+
+
+def test_a_new_ledger_for_a_used_lake_expires_nothing_until_the_policy_chooses(create, stack):
+    site = create(change=THREE_YEARS_OLD)
+    site.move("t", "hot-to-warm", "warm-to-cold")
+    lose_databases(site, stack)
+    site.sql('CREATE SCHEMA "Shop"')
+    site.own("CREATE TABLE t (id int PRIMARY KEY, at timestamptz NOT NULL, v int, owner text)")
+    site.set_policy(ONE_YEAR)
+    site.ok("take-over", "--confirm", site.ok("take-over", "--json").json["phrase"])
+    site.ok("install")
+    site.ok("reconcile")
+    site.move("t", "expire")
+    assert tiers(site) == ["expired", "cold", "cold"]
+    assert alerts(site) == [("AgeRuleMissing", "t")]

@@ -12,16 +12,10 @@ from tests.support.setups.installation import NOW, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access
 
-GUARD = ("  market_bars:\n", "  market_bars:\n    cold_rows: error\n")
+OMIT = ("  market_bars:\n", "  market_bars:\n    cold_rows: omit\n")
 COLD = days_ago(AGES["cold"])
 DAY = ("--from", COLD, "--to", COLD + timedelta(hours=1))
 COUNT = "SELECT count(*) FROM live.market_bars"
-
-
-def guard(site):
-    site.set_policy(GUARD)
-    if site.tiering("install").code:  # a release without the key shows what the view answers there
-        site.set_policy()
 
 
 def answer(run, statement):
@@ -43,7 +37,6 @@ def since(days):
 def test_a_query_fails_exactly_if_it_reaches_cold_rows(fresh_settings, tmp_path):
     site = SmallInstallation.on(fresh_settings, tmp_path)
     site.sql("CREATE VIEW public.report AS SELECT * FROM live.market_bars")
-    guard(site)
     spread(site)
     inside = f"ts > '{COLD + timedelta(hours=1)}' AND ts < '{COLD + timedelta(hours=2)}'"
     within = "SELECT count(*) FROM live.market_bars_within('{}', '{}') WHERE ts >= '{}'".format
@@ -83,12 +76,15 @@ def test_a_query_fails_exactly_if_it_reaches_cold_rows(fresh_settings, tmp_path)
 @pytest.mark.slow
 def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
     site = SmallInstallation.on(fresh_settings, tmp_path)
+    site.set_policy(OMIT)
+    site.ok("install")
     spread(site)
     assert "leaves out cold rows" in site.sql("SELECT obj_description('live.market_bars'::regclass)")[0][0]
     assert "cold_rows: error" in remarks(site, "live.market_bars")
     with session(site) as run:
         assert answer(run, COUNT) == 6
-        guard(site)
+        site.set_policy()
+        site.ok("install")
         assert answer(run, COUNT) == "refused"
         with site.entered(), access.open_sync_access() as client:
             assert len(client.read("market_bars", days_ago(900), NOW + timedelta(days=1), budget=120)) == 8
@@ -103,7 +99,7 @@ def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
             assert answer(older, COUNT) == "refused"
         site.sql("UPDATE tiering.unit SET tier = 'expired' WHERE tier = 'cold'")
         assert answer(run, COUNT) != "refused"
-    site.set_policy()
+    site.set_policy(OMIT)
     site.ok("install")
     assert site.sql("SELECT relname FROM pg_class WHERE relname LIKE 'marker%%'") == []
 
@@ -111,7 +107,6 @@ def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
 @pytest.mark.slow
 def test_many_cold_units_make_few_ranges(fresh_settings, tmp_path):
     site = SmallInstallation.on(fresh_settings, tmp_path)
-    guard(site)
     site.sql(
         """INSERT INTO tiering.unit (dataset, begin_at, end_at, generation, tier, location, row_count, size_bytes)
            SELECT 'market_bars', day, day + '24 hours', 1,
@@ -128,7 +123,6 @@ def test_many_cold_units_make_few_ranges(fresh_settings, tmp_path):
 @pytest.mark.slow
 def test_with_two_databases_neither_view_is_complete(fresh_two_database_settings, tmp_path):
     site = SmallInstallation.on(fresh_two_database_settings, tmp_path)
-    guard(site)
     spread(site)
     for database in ("hot", "warm"):
         with session(site, database=database) as run:
@@ -149,7 +143,7 @@ def test_a_snapshot_from_before_a_move_is_refused(fresh_settings, tmp_path):
         assert older(COUNT) == [(4,)]
     for command in (
         ("run", "compress", "--dataset", "market_bars", "--at", days_ago(700)),
-        ("run", "warm-to-cold", "--dataset", "market_bars", "--at", NOW),
+        ("run", "to-cold", "--dataset", "market_bars", "--at", NOW),
         ("undo", f"market_bars/{COLD:%Y-%m-%d}", "--at", NOW),
     ):
         with session(site, *snapshot) as older:

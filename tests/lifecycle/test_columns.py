@@ -10,7 +10,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_table
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
@@ -50,7 +51,6 @@ def world(settings: Settings) -> Iterator[InstalledTable]:
             "ALTER TABLE hot.market_bars ADD COLUMN trades integer",
         )
         install.install_dataset(opened.stores, opened.dataset)
-        # Age counts from the newest row.
         insert(opened, days_ago(0), NAMES, "1, 9, 0.5, s, s, s, 'now', NULL, NULL")
         yield opened
 
@@ -83,13 +83,10 @@ def settle_all(world: InstalledTable) -> None:
 def in_lake(world: InstalledTable, settings: Settings, column: str) -> dict[str, list[Any]]:
     """Read one column of the whole lake with our query engine, DuckDB's Iceberg reader and PyIceberg."""
     statement = f"SELECT ts, symbol, {column} AS v FROM %s ORDER BY ts, symbol"
-    ours = query(world.stores, statement % "market_bars WHERE ts < TIMESTAMPTZ '2022-06-01 00:00:00+00'")
-    with_duck = iceberg_reader(world.stores.objects)
-    try:
-        location = world.stores.lake.metadata_location("market_bars")
-        theirs = with_duck.execute(statement % f"iceberg_scan('{location}')").to_arrow_table()
-    finally:
-        with_duck.close()
+    # With `_exact`, a query shows a NaN as the NULL that other engines see.
+    ours = query(world.stores, statement % "(SELECT *, _exact FROM market_bars) WHERE ts < '2022-06-01 00:00:00Z'")
+    location = world.stores.lake.metadata_location("market_bars")
+    theirs = read_iceberg_table(world.stores.objects, statement % f"iceberg_scan('{location}')")
     table = outside_catalog(settings).load_table(("lake", "market_bars")).scan().to_arrow()
     table = table.sort_by([("ts", "ascending"), ("symbol", "ascending")])
     return {"query": values(ours, "v"), "duckdb": values(theirs, "v"), "pyiceberg": values(table, column)}
@@ -197,6 +194,7 @@ def test_warm_units_follow_schema_changes_without_loss(world: InstalledTable) ->
         assert lifecycle.run_move(world.stores, move, NOW, "test").state is State.COMMITTED
     assert query(world.stores, statement).to_pylist() == before
     with world.stores.warm.transaction("read", "view") as connection:
+        connection.cursor().execute(OMIT_COLD_ROWS)
         seen = fetch(connection, f"SELECT symbol, ts, amount, fee, venue FROM live.market_bars {OLDER} ORDER BY 1, 2")
     assert len(seen) == len(before)
     assert {(float(row[2]), float(row[3])) for row in seen} == {(2.0, 1.0), (2.0, 2.0), (2.0, 3.0)}

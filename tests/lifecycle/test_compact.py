@@ -17,12 +17,12 @@ from tests.support.growth import calls
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import open_documents, raw
 from tests.support.setups.lake_table import outside_catalog
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world, with_retention
 from tiering import errors
 from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.maintenance.compact import CompactionResult, compact_dataset
 from tiering.lifecycle.sweep import run_sweep
-from tiering.model import State, Transition
+from tiering.model import Span, State, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.ledger.compacted import list_compacted
@@ -137,14 +137,8 @@ def test_merge_splits_the_compacted_file_and_the_next_run_compacts_again(
 def test_compacted_unit_expires_on_its_own_date(world: InstalledTable, fresh_settings: Settings) -> None:
     join(world)
     first = days_ago(803) + timedelta(days=1)
-    later = first.replace(year=first.year + 10) + timedelta(hours=1)
-    with world.stores.hot.transaction("newer", "row") as connection:
-        execute(
-            connection,
-            "INSERT INTO hot.market_bars VALUES ('S1', 'US', '1m', %s, 5, 6, 4, 5.5, 1, 1, 'test')",
-            (later,),
-        )
-    [receipt] = world.run(Transition.EXPIRE, at=later)
+    later = first.replace(year=first.year + 3) + timedelta(hours=1)
+    [receipt] = with_retention(world, Span(months=36)).run(Transition.EXPIRE, at=later)
     assert (receipt.unit.begin, receipt.state) == (days_ago(803), State.COMMITTED)
     assert published(world) == 3
     assert in_iceberg(fresh_settings) == 180

@@ -59,8 +59,10 @@ class MigratedTable(OrdersInstallation):
     def both(self, statement):
         super().both(f"SET TimeZone = UTC; {statement}")
 
-    def warns(self, column, table="t"):
-        return "tiering convert" in self.tiering("query", f"SELECT count({column}) FROM {table}").err
+    def refuses(self, column, table="t"):
+        ran = self.tiering("query", f"SELECT count({column}) FROM {table}")
+        assert bool(ran.code) == ("tiering convert" in ran.err), ran.err
+        return bool(ran.code)
 
     def problems(self):
         remarks = self.tiering("doctor", "--json").json["remarks"]
@@ -84,8 +86,8 @@ def site(fresh_settings, tmp_path):
 
 def test_a_column_replaced_by_a_filled_copy_keeps_its_moved_values(site):
     site.both(REPLACE)
-    assert site.warns("v")
-    assert not site.warns("note")
+    assert site.refuses("v")
+    assert not site.refuses("note")
     assert "--set 'v = v_f3'" in site.tiering("untier", "t").err
     assert site.count("t") == 40
     site.ok("convert", "t", "--set", "v = v_f3")
@@ -132,7 +134,7 @@ def test_a_delete_does_not_select_by_unconverted_values(site):
 def test_changed_values_are_noticed_and_converted(fresh_settings, tmp_path, migration, column, expression, partitions):
     site = MigratedTable.open(fresh_settings, tmp_path, partitions)
     site.both(migration)
-    assert site.warns(column)
+    assert site.refuses(column)
     assert site.tiering("untier", "t").code == 1
     for _ in range(2):
         site.ok("convert", "t", "--set", f"{column} = {expression}")
@@ -151,7 +153,7 @@ def test_casts_and_altered_types_need_no_expression(site, converts_first):
            ALTER TYPE st RENAME VALUE 'done' TO 'completed'; ALTER TYPE st RENAME VALUE 'new' TO 'done';
            ALTER TYPE pair ADD ATTRIBUTE c int"""
     )
-    assert site.warns("s")
+    assert site.refuses("s")
     if converts_first:
         site.ok("convert", "t")
         site.both(OLD_ROW)
@@ -164,12 +166,12 @@ def test_casts_and_altered_types_need_no_expression(site, converts_first):
 
 @slow
 def test_an_enum_is_replaced_by_one_with_other_labels(site):
-    site.ok("migration", "begin")
+    site.ok("enum-migration", "begin")
     site.both(
         """ALTER TYPE st RENAME TO st_old; CREATE TYPE st AS ENUM ('new', 'closed');
            ALTER TABLE t ALTER s TYPE st USING replace(s::text, 'done', 'closed')::st, DROP tags; DROP TYPE st_old"""
     )
-    assert "tiering convert t" in site.tiering("migration", "end").err
+    assert "tiering convert t" in site.tiering("enum-migration", "end").err
     site.ok("convert", "t", "--set", "s = replace(s, 'done', 'closed')", "--discard", "tags")
     site.assert_returns()
 
@@ -208,7 +210,7 @@ def test_moves_wait_for_a_conversion_and_no_unit_is_converted_twice(site):
     for options in ([], ["--set", "v = nothing"], ["--set", "v = sum(v)"], ["--keep", "w"], ["--discard-rows"]):
         assert site.tiering("convert", "t", *options).code == 2, options
     assert "division by zero" in site.tiering("convert", "t", "--set", "v = v * 100 + 0 / (id - 50)").err
-    assert site.warns("v")
+    assert site.refuses("v")
     assert site.tiering("untier", "t").code == 1
     assert len(site.ok("convert", "t", "--set", "v = v * 100", "--json").json["units"]) == 1
     site.ok("undo")
@@ -256,7 +258,7 @@ def test_only_an_update_of_the_whole_table_is_a_migration(site):
     site.ok("install")
     site.own("UPDATE t SET ratio = -2")
     site.ok("install")
-    assert site.warns("ratio")
+    assert site.refuses("ratio")
     site.ok("convert", "t", "--ignore-updates", "ratio")
     site.own("UPDATE t SET ratio = -3")
     site.ok("untier", "t")
@@ -270,8 +272,8 @@ def test_only_an_update_of_the_whole_table_is_a_migration(site):
 )
 def test_a_truncation_is_noticed(fresh_settings, tmp_path, option, count, partitions):
     site = MigratedTable.open(fresh_settings, tmp_path, partitions)
-    site.own("TRUNCATE t; INSERT INTO t (id, at) VALUES (500, '2026-06-10Z')")
-    assert site.warns("*")
+    site.own("ALTER TABLE t DISABLE TRIGGER USER; TRUNCATE t; INSERT INTO t (id, at) VALUES (500, '2026-06-10Z')")
+    assert site.refuses("*")
     assert option in site.tiering("untier", "t").err
     site.ok("convert", "t", option)
     site.ok("untier", "t")
@@ -284,10 +286,10 @@ def test_a_truncation_is_noticed(fresh_settings, tmp_path, option, count, partit
 def test_a_truncation_is_told_from_a_deletion_although_some_keys_return(site):
     site.own("DELETE FROM t WHERE id > 85")
     site.sql('VACUUM FULL "Shop".t')
-    assert not site.warns("*")
+    assert not site.refuses("*")
     site.ok("install")
-    site.own("TRUNCATE t; INSERT INTO t (id, at) VALUES (80, '2026-06-01Z')")
-    assert site.warns("*")
+    site.own("ALTER TABLE t DISABLE TRIGGER USER; TRUNCATE t; INSERT INTO t (id, at) VALUES (80, '2026-06-01Z')")
+    assert site.refuses("*")
     site.ok("convert", "t", "--discard-rows")
     assert site.query("SELECT id FROM t") == [(80,)]
 
@@ -335,7 +337,7 @@ def test_a_dry_run_shows_values_and_converts_nothing(site):
     ]
     assert site.tiering("convert", "t", "--set", "v = 1 / (id - 79)", "--dry-run").code == 2
     assert "4000" in site.ok("convert", "t", "--set", "v = v * 100", "--dry-run").out
-    assert site.warns("v")
+    assert site.refuses("v")
     site.ok("convert", "t", "--set", "v = v * 100")
     site.assert_returns()
 

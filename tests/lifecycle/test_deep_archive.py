@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from pydantic import SecretStr
@@ -13,7 +13,7 @@ from tests.lifecycle.archived_units import DEEP, IA, OLD, make_cold_unit, unit, 
 from tests.lifecycle.few_datasets import open_bars
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, with_retention
 from tiering import errors
 from tiering.erasure.api import erase_person, verify_erasure
 from tiering.erasure.plan import DataSubject
@@ -24,6 +24,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.storage_class import restore_ready_at
+from tiering.lifecycle.retention.unusual_expiry import accept_expiries
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.policy.spans import parse_span
@@ -116,15 +117,15 @@ def test_restore_is_requested_by_range_or_prefix(glacier: InstalledTable) -> Non
 
 
 def test_an_archived_unit_expires_without_being_read(glacier: InstalledTable) -> None:
-    at: datetime = OLD + timedelta(days=11 * 366)
+    at = datetime.now(UTC)  # the snapshots that refer to the file have the real time
     location = unit(glacier).location
-    glacier.insert_day(at.replace(hour=0, minute=0) - timedelta(days=1))
-    receipts = glacier.run(Transition.EXPIRE, at=at)
+    receipts = with_retention(glacier, Span(months=60)).run(Transition.EXPIRE, at=at)
     assert [r.state for r in receipts if r.unit.begin == OLD] == [State.COMMITTED]
     assert unit(glacier).tier is Tier.EXPIRED
-    run_sweep(glacier.stores, at + timedelta(days=6), "test")
+    accept_expiries(glacier.stores, glacier.dataset, "test")  # the retention was shortened
+    run_sweep(glacier.stores, at + timedelta(days=34), "test")
     assert list(glacier.stores.objects.versions(glacier.stores.key(location))), "within the restore window"
-    run_sweep(glacier.stores, at + timedelta(days=9), "test")
+    run_sweep(glacier.stores, at + timedelta(days=37), "test")
     assert list(glacier.stores.objects.versions(glacier.stores.key(location))) == []
 
 

@@ -248,10 +248,12 @@ def test_a_read_only_session_checks_a_ledger_that_it_cannot_migrate(shop):
     shop.sql("DROP TABLE tiering.dataset_definition; UPDATE tiering.schema_version SET version_num = '4'")
     [(database,)] = shop.sql("SELECT current_database()")
     shop.sql(f"ALTER DATABASE {database} SET default_transaction_read_only = on")
-    shop.assert_same_answer("events")
+    assert "--engine duckdb" in shop.tiering("query", "SELECT count(*) FROM events").err
+    count = ("query", "SELECT count(*) FROM events", "--engine", "duckdb")
+    assert [tuple(row) for row in shop.ok(*count, "--json").json["rows"]] == shop.twin(count[1])
     assert len(read_with_client(shop, "events", *JANUARY)) == 2000
     shop.set_policy(EDITS["`time_column: at`"])
-    assert_refused(shop, "`time_column: at`", ("query", "SELECT count(*) FROM events"))
+    assert_refused(shop, "`time_column: at`", count)
     with pytest.raises(errors.PolicyError, match=r"has already moved .* with"):
         read_with_client(shop, "events", *JANUARY)
     assert shop.sql("SELECT to_regclass('tiering.dataset_definition')") == [(None,)]
@@ -316,7 +318,7 @@ def test_a_field_that_is_declared_later_has_its_values_in_older_lake_files(fresh
     site = EditableInstallation.on(fresh_settings, tmp_path)
 
     def add_and_move(fields, ages):
-        site.set_policy(("1mo, fields: {a: long, b: long}", f"1d, fields: {fields}"))
+        site.set_policy(("1mo, fields: {a: long, b: long}", f"1d, late: replace, fields: {fields}"))
         with site.mongo() as database:
             database.pageViews.insert_many({"_id": key, "at": days_ago(age), "c": 5} for key, age in ages.items())
         site.move("views", *TO_COLD)

@@ -3,12 +3,14 @@
 import subprocess
 
 import pytest
+from psycopg2.errors import DependentObjectsStillExist
 
 from flows.lifecycle import warm_to_cold
 from tests.suites.history.flow_calls import call_flow
 from tests.suites.runbooks.pages import Shell, follows
-from tests.support.setups.installation import NOW, days_ago
-from tests.support.setups.shop import FAMILY, OrdersInstallation, write_suite
+from tests.support.setups.installation import NOW, OMIT_COLD_ROWS, days_ago
+from tests.support.setups.shop import DROP_GUARD, FAMILY, OrdersInstallation, write_suite
+from tests.support.stale_reads import query_site_as_stored
 from tiering import errors
 from tiering.access import open_sync_access
 
@@ -50,6 +52,10 @@ datasets:
     def drop(self):
         self.sql('DROP SCHEMA "Shop" CASCADE; DELETE FROM twin.t WHERE id >= 20')
 
+    def drop_with_types(self):
+        self.sql(DROP_GUARD)
+        self.drop()
+
     def create_again(self, table=TABLE):
         self.own(f'CREATE SCHEMA "Shop"; {table}; {SECOND_OWNER}')
 
@@ -58,7 +64,9 @@ datasets:
         return " ".join(remark["remedy"] for remark in remarks if remark["server"] in ("t", "Shop.t"))
 
     def is_asking(self):
-        return "--keep-rows" in self.ok("query", "SELECT count(*) FROM t").err
+        ran = self.tiering("query", "SELECT count(*) FROM t")
+        assert bool(ran.code) == ("--keep-rows" in ran.err), ran.err
+        return bool(ran.code)
 
 
 @pytest.fixture
@@ -87,7 +95,7 @@ def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_pat
     if answer == "--discard-rows":
         assert "--discard-rows" in site.tiering("undo", "--delete", number).err
         site.ok("undo", "--delete", site.ok("delete", "t", "--where", "id = 1", "--json").json["number"])
-    assert len(site.sql("TABLE live.t")) == (2 if answer == "--discard-rows" else 12)
+    assert len(site.sql(f"{OMIT_COLD_ROWS} TABLE live.t")) == (2 if answer == "--discard-rows" else 12)
     site.ok("untier", "t")
     assert site.count("t") == (2 if answer == "--discard-rows" else 22)
 
@@ -134,18 +142,20 @@ def test_a_restore_from_a_dump_is_no_replacement(site, stack, has_sample):
     assert site.is_asking() is not has_sample, "without a sample, only the owner knows if one table is a copy"
 
 
-def test_moved_rows_of_a_dropped_table_are_queried_deleted_and_erased(site):
+def test_moved_rows_of_a_dropped_table_are_deleted_and_erased_but_not_queried(site):
     site.both("ALTER TABLE t DROP gone")
     site.ok("install")
     site.drop()
-    site.assert_same_answer("t")
-    answer = site.ok("query", "--engine", "postgres", "SELECT * FROM t", "--json")
-    assert [len(row) for row in answer.json["rows"]] == [3] * 20
-    assert "Shop.t was dropped" in answer.err
+    site.assert_same_remains("t")
+    assert [len(row) for row in site.query_remains("SELECT * FROM t")] == [3] * 20
+    for engine in ("auto", "duckdb", "postgres"):
+        answer = site.tiering("query", "--engine", engine, "SELECT count(*) FROM t")
+        assert (answer.code, answer.out) == (1, "")
+        assert "Shop.t was dropped" in answer.err
     number = site.ok("delete", "t", "--where", "id % 5 = 0", "--json").json["number"]
     assert site.ok("erase", "--user", "first-owner-1", "--reason", "asked", "--json").json["complete"]
     site.twin("DELETE FROM t WHERE id % 5 < 2")
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
     assert "create the table" in site.tiering("undo", "--delete", number).err
     assert "tiering discard t" in site.tiering("untier", "t").err
 
@@ -160,7 +170,7 @@ def test_a_dropped_table_stops_no_other_dataset(site, session_prefect, caplog):
     for command in ("plan", "explain t", "status", "placement", "compact", "sweep", "reconcile", "fsck --deep", "undo"):
         site.ok(*command.split())
     assert "tiering discard t" in site.remedies()
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
 
 
 def test_a_discard_respects_holds_can_be_undone_and_ends_the_dataset(site):
@@ -173,11 +183,11 @@ def test_a_discard_respects_holds_can_be_undone_and_ends_the_dataset(site):
     assert "legal hold" in site.tiering("discard", "t").err
     site.ok("hold", "lift", "t/2026-01-01", "--reason", "done")
     assert [unit["rows"] for unit in site.ok("discard", "t", "--dry-run", "--json").json["units"]] == [10, 10]
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
     site.ok("discard", "t")
-    assert site.query("SELECT id FROM t") == []
+    assert site.query_remains("SELECT id FROM t") == []
     site.ok("undo", "t", "--expired")
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
     site.ok("discard", "t")
     site.set_policy((ENTRY, ""))
     assert "wait until the cleanup has deleted" in site.remedies()
@@ -209,14 +219,28 @@ def test_a_table_that_is_created_after_a_discard_starts_anew(fresh_settings, tmp
 
 
 @slow
+def test_a_schema_with_a_type_of_moved_rows_is_dropped_only_after_they_are_discarded(fresh_settings, tmp_path):
+    site = TwoTenants.configured(fresh_settings, tmp_path)
+    site.set_policy(("  other:", "#"))
+    site.own(f"""CREATE SCHEMA "Shop"; CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD s state; {ROWS}""")
+    site.ok("install")
+    site.move("t", "hot-to-warm")
+    site.own("DROP TABLE t")
+    site.ok("install")
+    with pytest.raises(DependentObjectsStillExist):
+        site.sql('DROP SCHEMA "Shop" CASCADE')
+    site.ok("discard", "t")
+    site.ok("install")
+    site.sql('DROP SCHEMA "Shop" CASCADE')
+    assert site.sweep_at_once().code == 0
+
+
+@slow
 def test_cold_values_outlive_a_type_that_was_dropped_with_the_table(fresh_settings, tmp_path):
     table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state, ALTER state SET DEFAULT 'new'"
     site = TwoTenants.open(fresh_settings, tmp_path, table)
-    site.drop()
-    for engine in ("duckdb", "postgres"):
-        answer = site.ok("query", "--engine", engine, "SELECT count(*), count(state) FROM t", "--json")
-        assert answer.json["rows"] == [[20, 10]]
-        assert "types of state were dropped" in answer.err
+    site.drop_with_types()
+    assert "types of state were dropped" in site.tiering("delete", "t", "--where", "state IS NULL").err
     site.ok("delete", "t", "--where", "id % 5 = 0")
     site.create_again(table)
     assert "--keep state" in site.tiering("convert", "t", "--keep-rows").err
@@ -230,19 +254,19 @@ def test_cold_values_outlive_a_type_that_was_dropped_with_the_table(fresh_settin
 def test_a_restored_table_fails_until_the_loss_of_a_column_is_accepted(fresh_settings, tmp_path, runs_meanwhile):
     table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state, ALTER state SET DEFAULT 'new'"
     site = TwoTenants.open(fresh_settings, tmp_path, table)
-    site.drop()
+    site.drop_with_types()
     if runs_meanwhile:
         site.ok("install")
     site.own(f'CREATE SCHEMA "Shop"; {table}; {ROWS} WHERE n >= 20')
     site.own("INSERT INTO t (id, at) VALUES (30, '2026-11-10Z')")  # the warm unit is then due
     query = ("query", "SELECT count(state) FROM t")
-    move = ("run", "warm-to-cold", "--dataset", "t", "--at", days_ago(-150))
+    move = ("run", "to-cold", "--dataset", "t", "--at", days_ago(-150))
     for words in (query, move, (*query, "--engine", "postgres"), ("untier", "t")):
         refused = site.tiering(*words)
         assert refused.code, words
         assert "--keep state" in refused.err
     with pytest.raises(Exception, match="lost its values"):
-        site.sql("TABLE live.t")
+        site.sql(f"{OMIT_COLD_ROWS} TABLE live.t")
     assert site.query("SELECT count(id) FROM t") == [(31,)]
     site.ok("convert", "t", "--keep", "state")
     site.ok(*move)
@@ -262,9 +286,9 @@ def test_sealed_rows_of_a_quarantined_partition_are_discarded_too(fresh_two_data
     site.move("t", "hot-to-warm")
     site.ok("delete", "t", "--where", "id = -3")
     site.twin("DELETE FROM t WHERE id = -3")
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
     assert sum(unit["rows"] for unit in site.ok("discard", "t", "--json").json["units"]) >= 22
-    assert site.query("SELECT id FROM t") == site.sql("TABLE hot.t_sealed") == []
+    assert site.query_remains("SELECT id FROM t") == site.sql("TABLE hot.t_sealed") == []
     site.ok("fsck", "--at", NOW)
     site.own(f'CREATE SCHEMA "Shop"; {TABLE}{PARTITIONS}')
     site.ok("undo", "t", "--expired")
@@ -280,25 +304,26 @@ def test_a_family_ends_from_a_child_upwards(fresh_settings, tmp_path):
     assert shop.run("orders").code == 3
     shop.own("DELETE FROM twin.notes WHERE id IN (SELECT id FROM notes); DROP TABLE notes")
     assert "there is no table Shop.notes" in shop.run("orders").err
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_remains(*FAMILY)
     shop.ok("discard", "notes")
-    assert shop.query("SELECT id FROM notes") == shop.sql("TABLE hot.notes_late") == []
+    assert shop.query_remains("SELECT id FROM notes") == shop.sql("TABLE hot.notes_late") == []
     shop.assert_same_answer("orders", "items")
     assert shop.ok("erase", "--user", "buyer-number-1", "--reason", "asked", "--json").json["complete"]
     shop.own("DROP TABLE orders CASCADE")
     for engine in ("duckdb", "postgres"):
-        answer = shop.ok("query", "--engine", engine, "SELECT max(order_id) FROM items", "--json")
-        assert answer.json["rows"] == [[600]]
+        answer = shop.tiering("query", "--engine", engine, "SELECT max(order_id) FROM items")
+        assert (answer.code, answer.out) == (1, "")
         assert "Shop.orders was dropped" in answer.err
+    assert shop.query_remains("SELECT max(order_id) FROM items") == [(600,)]
     shop.ok("fsck", "--deep", "--at", NOW)
     shop.own("DROP TABLE items")
     join = "SELECT count(*) FROM orders o JOIN items ON order_id = o.id WHERE o.id <= 600 AND buyer <> 'buyer-number-1'"
-    assert shop.query(join) == shop.twin(join)
+    assert shop.query_remains(join) == shop.twin(join)
     for command in ("install", "status", "plan", "reconcile", "discard orders", f"fsck --at {NOW.isoformat()}"):
         shop.ok(*command.split())
-    assert shop.query("SELECT id FROM orders UNION SELECT id FROM items") == []
+    assert shop.query_remains("SELECT id FROM orders UNION SELECT id FROM items") == []
     assert "Shop.notes does not exist" in shop.tiering("undo", "orders", "--expired").err
-    assert shop.query(join) == shop.twin(join)
+    assert query_site_as_stored(shop, join) == shop.twin(join)
 
 
 @slow
@@ -312,9 +337,9 @@ def test_a_table_in_our_schema_can_be_dropped_too(fresh_settings, tmp_path):
     site.sql("DROP TABLE hot.t CASCADE")
     for command in ("install", "run hot-to-warm", "sweep", "delete t --where id>5"):
         site.ok(*command.split())
-    assert site.query("SELECT count(*) FROM t") == [(6,)]
+    assert site.query_remains("SELECT count(*) FROM t") == [(6,)]
     site.ok("discard", "t")
-    assert site.query("SELECT count(*) FROM t") == [(0,)]
+    assert site.query_remains("SELECT count(*) FROM t") == [(0,)]
 
 
 @slow
@@ -339,7 +364,7 @@ def test_the_undo_of_a_delete_warns_of_a_new_table_and_of_a_lost_column(fresh_se
     site.ok("install")
     number = site.ok("delete", "t", "--where", "id = 25", "--json").json["number"]
     assert "inherits" not in site.ok("undo", "--delete", number, "--dry-run").err
-    site.sql('DROP SCHEMA "Shop" CASCADE')
+    site.sql(f'{DROP_GUARD}; DROP SCHEMA "Shop" CASCADE')
     site.create_again(table)
     assert "inherits" in site.ok("undo", "--delete", number, "--dry-run").err
     messages = site.ok("undo", "--delete", number).err + caplog.text
@@ -351,7 +376,7 @@ def test_the_undo_of_a_delete_warns_of_a_new_table_and_of_a_lost_column(fresh_se
 def test_the_undo_of_a_move_warns_of_a_lost_column(fresh_settings, tmp_path, caplog):
     table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state"
     site = TwoTenants.open(fresh_settings, tmp_path, table)
-    site.drop()
+    site.drop_with_types()
     assert "without their values of state," in site.ok("undo", "t/2025-01-01").err + caplog.text
 
 
@@ -359,7 +384,7 @@ def test_the_undo_of_a_move_warns_of_a_lost_column(fresh_settings, tmp_path, cap
 @follows("dropped-tables")
 def test_the_runbook_discards_and_keeps_the_moved_rows(site):
     def count_former_rows():
-        return site.ok("query", "SELECT count(*) FROM t WHERE owner <> 'second'", "--json").json["rows"][0][0]
+        return site.query_remains("SELECT count(*) FROM t WHERE owner <> 'second'")[0][0]
 
     shell = Shell(site.directory, prepared=False)
     name = {"acme_events": "t"}

@@ -150,7 +150,7 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
     with pytest.raises(DENIED):
         compare(reader)
 
-    shop.ok("migration", "begin")
+    shop.ok("enum-migration", "begin")
     with pytest.raises(DENIED, match="during a migration"):
         compare(owner)
     with pytest.raises(DENIED, match="during a migration"):
@@ -158,7 +158,7 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
     shop.both("""ALTER TYPE state RENAME TO old_state; CREATE TYPE state AS ENUM ('new', 'paid');
                  ALTER TABLE orders ALTER state DROP DEFAULT, ALTER state TYPE state USING state::text::state;
                  DROP TYPE old_state; ALTER TABLE notes ALTER id TYPE bigint""")
-    shop.ok("migration", "end")
+    shop.ok("enum-migration", "end")
     compare(owner)
 
     shop.ok("untier", "orders")

@@ -52,14 +52,14 @@ def test_a_restore_neither_drops_a_hold_nor_revives_a_lifted_one(site):
     site.ok("hold", "place", "originals", "--reason", "lifted later")
     with undone.in_postgres(site):
         site.ok("hold", "lift", "originals", "--reason", "closed")
-        site.ok("hold", "place", "market_bars/2024-01-05", "--reason", "replaced later")
+        site.ok("hold", "place", "market_bars/2024-01-05", "--reason", "case 11")
         site.ok("hold", "place", "market_bars/2024-01-05", "--reason", "case 12")
     assert reasons(site) == ["lifted later"]
     assert site.tiering("sweep").code == 1
 
     site.ok("hold", "place", "index_bars", "--reason", "placed while diverged")
 
-    assert reasons(site) == ["placed while diverged", "case 12"]
+    assert reasons(site) == ["placed while diverged", "case 11; case 12"]
 
 
 @pytest.mark.slow
@@ -149,7 +149,6 @@ def test_the_mirror_and_backup_retention_delete_no_record(site):
 
 @pytest.mark.parametrize("first_lifted", ["case 1", "case 2"])
 def test_holds_with_the_same_start_are_lifted_separately_even_across_a_restore(site, first_lifted):
-    site.set_policy(("\ndatasets:\n", "\nseparate_holds: true\ndatasets:\n"))
     ends = {"case 1": "2024-03-01", "case 2": "2024-02-01"}
     for case in (*ends, "case 2"):
         site.ok("hold", "place", "market_bars", "--from", "2024-01-01", "--to", ends[case], "--reason", case)

@@ -14,6 +14,7 @@ from pydantic import SecretStr
 
 from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.support.growth import calls
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, own_policies
 from tests.support.wait import wait_until
 from tiering import errors
@@ -176,9 +177,8 @@ def test_user_defined_columns_and_keys_survive_every_tier(fresh_settings: Settin
         world.insert_day(days_ago(30), source="late")
         world.run(Transition.HOT_TO_WARM, Transition.MERGE)
         assert len(world.rows()) == len(rows) + 60
-        assert ask(fresh_settings, "SELECT count(*) FROM live.market_bars WHERE symbol = 'S1' AND symbol < 'a'") != [
-            (0,)
-        ]
+        count = "SELECT count(*) FROM live.market_bars WHERE symbol = 'S1' AND symbol < 'a'"
+        assert ask(fresh_settings, OMIT_COLD_ROWS + count) != [(0,)]
         ask(fresh_settings, "DELETE FROM markets WHERE market = 'CN'")
         referring = ask(fresh_settings, "SELECT conrelid::regclass::text FROM pg_constraint WHERE contype = 'f'")
         assert not [name for (name,) in referring if str(name).startswith(("warm", "tier_trash", "tiering_stage"))]

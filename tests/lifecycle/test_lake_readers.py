@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-
 import pytest
 
 from tests.suites.faults.tables.shapes import AUDIT, BARS
 from tests.suites.matrix.cells import JOURNEYS, ROWS, insert_day
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_rows
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import open_world
 
@@ -24,8 +22,7 @@ def test_pyiceberg_polars_and_duckdb_read_the_same_rows(fresh_settings, shape):
         for transition in next(transitions for one, transitions in JOURNEYS if one is shape):
             world.run(transition)
         table = outside_catalog(fresh_settings).load_table(("lake", shape.dataset))
-        with closing(iceberg_reader(world.stores.objects)) as duck:
-            by_duckdb = duck.execute("FROM iceberg_scan($1)", [table.metadata_location]).fetchall()
+        by_duckdb = read_iceberg_rows(world.stores.objects, "FROM iceberg_scan($1)", [table.metadata_location])
     expected = table.scan().to_arrow()
     assert len(expected) == ROWS
     assert by_duckdb == [tuple(row.values()) for row in expected.to_pylist()]

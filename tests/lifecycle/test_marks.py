@@ -327,7 +327,7 @@ def test_fsck_reports_quarantined_short_units_unknown_trash_and_unreadable_store
         database.warm_news.delete_many({})
         database.trash_news_77.insert_one({})
         database.trash_news_77.create_index("_tiering", name="tiering_collection", sparse=True)
-    assert site.tiering("run", "warm-to-cold", "--dataset", "news", "--at", NOW).code == 3
+    assert site.tiering("run", "to-cold", "--dataset", "news", "--at", NOW).code == 3
     assert set(site.findings()) == {"wrong_rows", "unknown_trash"}
     with site.stores(s3_secret_key=SecretStr("wrong")) as stores:
         checked = run_fsck(stores, NOW, deep=True)

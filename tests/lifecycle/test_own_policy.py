@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+import subprocess
 import tempfile
 from datetime import timedelta
 from pathlib import Path
@@ -13,6 +14,7 @@ from deployments.runtime.first_commands import first_commands
 from tests.support.setups.installation import NOW, SHIPPED, Installation, days_ago
 from tiering import errors
 from tiering.access import open_access
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import open_current_stores
 from tiering.tradingagents.adoption.api import install_targets
 
@@ -146,7 +148,7 @@ def load_and_move(site):
     quietly(site, "install")
     quietly(site, "load", "readings.csv")
     for transition in ("hot-to-warm", "compress", "warm-to-cold", "merge", "archive", "expire"):
-        quietly(site, "run", transition, "--at", NOW)
+        quietly(site, "run", shown_name(transition), "--at", NOW)
     units = site.ok("explain", "readings", "--json").json["units"]
     assert [unit["tier"] for unit in units if unit["rows"] or unit["tier"] != "hot"][:2] == ["cold", "warm"]
 
@@ -175,7 +177,7 @@ def test_every_command_works_without_mongodb_and_redis(site, caplog):
 
     seeded = site.tiering("seed")
     assert (seeded.code, "no dataset of the built-in trading policy" in seeded.err) == (2, True)
-    assert "the policy has no such dataset" in site.ok("warm").err
+    assert "the policy has no such dataset" in site.ok("warm-cache").err
     with (
         site.entered(),
         open_current_stores() as stores,
@@ -189,12 +191,12 @@ def test_the_commands_of_the_guide_to_an_own_policy_work(site):
     page = (SHIPPED.parents[1] / "docs/reference/policies.md").read_text().partition("\n## Your own policy\n")[2]
     blocks = dict(reversed(re.findall("```(yaml|sql)\n(.*?)```", page, re.DOTALL)))
     write(site, {"policies.yaml": blocks["yaml"], "readings.sql": blocks["sql"]})
-    (site.directory / "readings.csv").write_text(re.search("printf '(.*)'", page)[1].replace("\\n", "\n"))
+    subprocess.run(re.search("printf .*", page)[0], shell=True, cwd=site.directory, check=True)
     for words in ("policies lint", "install", "load readings.csv", "run hot-to-warm", "run to-cold"):
         assert f"tiering {words}" in page
         quietly(site, *words.split())
-    tiers = {unit["unit"]: unit["tier"] for unit in site.ok("explain", "readings", "--json").json["units"]}
-    assert (tiers["readings/2025-01-01/g1"], tiers["readings/2025-09-01/g1"]) == ("cold", "hot")
+    units = [unit for unit in site.ok("explain", "readings", "--json").json["units"] if unit["rows"]]
+    assert (units[0]["unit"], [unit["tier"] for unit in units]) == ("readings/2025-01-01/g1", ["cold", "hot"])
     assert site.count("readings") == 2
     with site.entered():
         assert first_commands() == ("tiering install", "prefect deployment run 'hot-to-warm/telemetry' --watch")

@@ -20,6 +20,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
 from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES
 from tiering.lifecycle.checkpoints.trial import lint_suites
+from tiering.lifecycle.integrity.validation_results import read_result
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.monitor.doctor import run_checks
@@ -60,6 +61,12 @@ def check(world, transition):
     return done.report
 
 
+def read_validation(world, report):
+    """Only the stored result has sample rows, because the report of a step reaches Prefect."""
+    assert report.validation is None
+    return read_result(world.stores.warm, report.subject.rpartition("/")[0]).validation
+
+
 def test_suite_saved_by_great_expectations_quarantines_until_it_is_edited(fresh_settings, tmp_path, caplog):
     gx.ensure_gx_imported()
     from great_expectations import ExpectationSuite
@@ -80,7 +87,7 @@ def test_suite_saved_by_great_expectations_quarantines_until_it_is_edited(fresh_
         report = check(world, Transition.HOT_TO_WARM)
         assert report.problem == "expect_column_values_to_be_between(volume): 3 violations (max_value=1800.0)"
         assert report.warnings == ('expect_column_values_to_be_in_set(symbol): 20 violations (value_set=["S1", "S2"])',)
-        between, _, mostly, median = report.validation["results"][-4:]
+        between, _, mostly, median = read_validation(world, report)["results"][-4:]
         assert between["result"]["partial_unexpected_list"] == [1900] * 3
         assert {row["symbol"] for row in between["result"]["partial_unexpected_index_list"]} == {"S1", "S2", "S3"}
         assert (mostly["success"], mostly["result"]["unexpected_percent"]) == (True, 5)
@@ -155,9 +162,11 @@ def test_sum_that_overflows_fails_only_its_expectation(fresh_settings, tmp_path)
         with world.stores.hot.transaction("alter", "bars") as connection:
             execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN huge float8 DEFAULT 1e308")
         install.install_dataset(world.stores, world.dataset)
-        (failure,) = check(world, Transition.HOT_TO_WARM).failures
+        report = check(world, Transition.HOT_TO_WARM)
+        validation = read_validation(world, report)
+    (failure,) = report.failures
     assert failure.expectation == "expect_column_sum_to_be_between(huge)"
-    assert "overflow" in failure.observed
+    assert ("overflow" in str(validation), failure.observed) == (True, "see its validation result")
 
 
 @pytest.mark.parametrize(
@@ -194,11 +203,13 @@ def test_documents_get_compiled_and_other_expectations_with_samples(fresh_settin
     with open_documents(fresh_settings, suite="own.json", suite_file=str(tmp_path / "own.json")) as world:
         world.insert(world.news(days_ago(20), 12))
         report = check(world, Transition.HOT_TO_WARM)
+        validation = read_validation(world, report)
     (failure,) = report.failures
-    assert failure.observed == "2 violations"
-    assert sorted(re.search("title=第(..)号", sample)[1] for sample in failure.samples) == ["10", "11"]
+    assert (failure.observed, failure.samples) == ("2 violations", ())
+    titles = validation["results"][-4]["result"]["partial_unexpected_list"]
+    assert sorted(re.search("第(..)号", title)[1] for title in titles) == ["10", "11"]
     assert report.warnings[0].startswith("expect_column_values_to_match_regex(title): 1 violation")
-    assert "_raw" not in json.dumps(report.validation)
+    assert "_raw" not in json.dumps(validation)
 
 
 def test_great_expectations_loads_the_shipped_suites_and_the_example():

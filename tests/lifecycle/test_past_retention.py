@@ -17,7 +17,7 @@ def site(saved_stores, tmp_path):
 
 
 def load(site, years, *options):
-    """Load one bar for each year. Retention counts from the newest row, so the result does not depend on the date."""
+    """Load one bar for each year. `load` counts from today, so use years that are far from the retention."""
     lines = [f"{year}-06-01,10,12,9,11,100" for year in years]
     (site.directory / "bars.csv").write_text("\n".join(["Date,Open,High,Low,Close,Volume", *lines]))
     return site.ok("load", "bars.csv", *BARS.split(), "--json", *options)
@@ -55,8 +55,10 @@ def test_one_old_row_in_fifteen_is_announced_and_can_be_brought_back(site):
 
 @pytest.mark.slow
 def test_rows_that_aged_in_the_warm_tier_get_the_undo_window_but_a_late_row_two_weeks(site):
-    assert announced(load(site, [1962, 1970])) == []
-    site.move("index_bars", "hot-to-warm", at=datetime(1970, 7, 1, tzinfo=UTC))
+    load(site, [1962])
+    in_1970 = datetime(1970, 7, 1, tzinfo=UTC)
+    assert announced(site.ok("plan", "--dataset", "index_bars", "--at", in_1970, "--json")) == []
+    site.move("index_bars", "hot-to-warm", at=in_1970)
     assert announced(load(site, range(2008, 2016))) == [("index_bars", 1, False)]
     assert expire_and_sweep(site, "index_bars") == ([], [False])
 

@@ -21,7 +21,7 @@ from tiering.cli.main import main
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.planning import placement
+from tiering.lifecycle.planning import placement, read_active_pins
 from tiering.model import Plan, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger import placement as pins
@@ -69,6 +69,12 @@ def patient(settings: Settings) -> HeatCounters:
 def place(world: InstalledTable, at: datetime = NOW) -> placement.AppliedPlacement:
     outcome = placement.score_dataset(world.stores, patient_of(world), world.dataset, at)
     return placement.apply_placement(world.stores, outcome, "test")
+
+
+def is_delayed(world: InstalledTable, at: datetime) -> bool:
+    return any(
+        pin.shift_seconds > 0 for pin in read_active_pins(world.stores, world.dataset, at).by_begin.get(READ, ())
+    )
 
 
 def patient_of(world: InstalledTable) -> HeatCounters:
@@ -138,7 +144,7 @@ def test_applying_twice_writes_nothing_the_second_time(world: InstalledTable) ->
     details = told[0][3]
     assert details["shift"] == "2d 2h later"
     assert details["score"].startswith(
-        "heat 336.7/day (> 100/day): +60; age 7.0 d (7d to 2y): +0; importance important"
+        "heat 336.7/day (> 100/day): +60; age 7.5 d (7d to 2y): +0; importance important"
     )
 
 
@@ -150,11 +156,12 @@ def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(worl
     assert [(term.name, term.contribution) for term in pinned.terms] == [("heat", 60), ("age", 0), ("importance", 0)]
     # After two days the rate is 84 a day, above the threshold for leaving the hot band; after three it is 42.
     for day, does, seen in ((1, "renew", "> 50/day"), (2, "renew", "> 50/day"), (3, "lift", "10 to 50/day")):
-        at = NOW + timedelta(days=day)
+        at = NOW + timedelta(days=day, minutes=-(day == 3))  # a minute later, no pin could delay the unit any more
         decision = next(d for d in place(world, at).outcome.decisions if d.score.begin == READ)
         assert (day, decision.verb) == (day, does)
         assert decision.score.terms[0].threshold == seen
-        assert (READ in days(planned(world, at))) == (does == "lift")
+        assert is_delayed(world, at) == (does == "renew")
+        assert (READ in days(planned(world, at))) == (day > 1), "the delay is two days and two hours"
     assert [(action, begin) for action, begin, _, _ in audit(world)][-1] == ("lift", READ)
     assert audit(world)[-1][3]["shift_seconds_before"] == 181_440
 
@@ -206,8 +213,8 @@ def test_pins_outlive_a_killed_redis_until_they_expire(world: InstalledTable, st
     lines = placement.format_decisions(outcome)
     assert "heat unknown (no counters): +0" in lines[READ]
     # The pin lasts for its residency plus a day; then the policy applies again.
-    assert READ not in days(planned(world, NOW + timedelta(hours=47)))
-    assert READ in days(planned(world, NOW + timedelta(hours=48)))
+    assert is_delayed(world, NOW + timedelta(hours=47))
+    assert not is_delayed(world, NOW + timedelta(hours=48))
 
 
 @pytest.mark.slow
@@ -221,7 +228,7 @@ def test_explanations_name_every_term(world: InstalledTable) -> None:
     )
     assert told[READ] == (
         "heat 317.8/day (> 50/day): +60",
-        "age 7.0 d (7d to 2y): +0",
+        "age 7.6 d (7d to 2y): +0",
         "importance important (as declared): +0",
         "total +60: hot",
         "hot-to-warm: 2d 2h later, pinned until 2024-06-22 12:00Z",
@@ -280,5 +287,5 @@ def test_explain_prints_every_term_of_a_unit_pinned_or_not(
             main(["explain", BARS, f"{BARS}/2024-06-12", "--at", NOW.isoformat(), *arguments])
         assert not ended.value.code
         said = " ".join(capsys.readouterr().out.split())
-        for term in ("heat 336.7/day (> 100/day): +60", "age 7.0 d (7d to 2y): +0", "total +60: hot"):
+        for term in ("heat 336.7/day (> 100/day): +60", "age 7.5 d (7d to 2y): +0", "total +60: hot"):
             assert term in said

@@ -12,8 +12,9 @@ import pytest
 from tests.lifecycle.few_datasets import ONE, TWO, connect_bars, on, prepared_bars
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tests.support.setups.lake_table import outside_catalog
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world, with_retention
 from tiering import errors
 from tiering.lifecycle.api import survey_dataset
 from tiering.lifecycle.fsck import run_fsck
@@ -64,8 +65,8 @@ def copies(world: InstalledTable) -> list[int]:
 
 def in_warm(world: InstalledTable) -> int:
     with world.stores.warm.transaction("count", "rows") as connection:
-        row = fetch_one(connection, "SELECT count(*), count(DISTINCT (symbol, ts)) FROM live.market_bars WHERE ts < %s",
-                        (days_ago(700),))  # fmt: skip
+        count = "SELECT count(*), count(DISTINCT (symbol, ts)) FROM live.market_bars WHERE ts < %s"
+        row = fetch_one(connection, OMIT_COLD_ROWS + count, (days_ago(700),))
     assert row is not None
     assert row[0] == row[1], "each row once"
     return int(row[0])
@@ -150,15 +151,8 @@ def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: I
 @pytest.mark.slow
 def test_an_expiry_drops_the_copy(world: InstalledTable) -> None:
     bring(world, FIRST, THIRD - 1)
-    years_later = NOW + timedelta(days=365 * 9)
     world.stores.ledger.place_hold("market_bars", days_ago(THIRD), "test", "test")
-    with world.stores.hot.transaction("newer", "row") as connection:
-        execute(
-            connection,
-            "INSERT INTO hot.market_bars VALUES ('S1', 'US', '1m', %s, 5, 6, 4, 5.5, 1, 1, 'test')",
-            (years_later,),
-        )
-    for receipt in world.run(Transition.EXPIRE, at=years_later):
+    for receipt in with_retention(world, Span(months=24)).run(Transition.EXPIRE):
         assert receipt.state is State.COMMITTED
     assert copies(world) == [THIRD]
 

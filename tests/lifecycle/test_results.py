@@ -1,6 +1,7 @@
 """Validation results are stored for every checkpoint, are bounded, and lose their samples with the rows."""
 
 import json
+import re
 import secrets
 from contextlib import closing
 
@@ -134,8 +135,9 @@ def test_every_checked_transition_stores_a_result_until_the_unit_expires(fresh_s
     found = listed(site)
     assert [one[1:] for one in found] == [(name, "passed") for name in ("hot-to-warm", "merge", "warm-to-cold")]
     assert site.ok("results", "show", found[0][0], "--transition", "merge").json["success"]
-    add(days_ago(-5000), 1)
-    site.move(dataset, "expire", at=days_ago(-5000))
+    policy = site.directory / "deployments" / "policies.yaml"
+    policy.write_text(re.sub(r"(retention|GLACIER_IR): \d+y", r"\1: 2y", policy.read_text()))
+    site.move(dataset, "expire")
     assert listed(site) == []
     assert site.tiering("results", "show", found[0][0]).code == 1
 

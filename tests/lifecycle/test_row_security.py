@@ -120,7 +120,7 @@ def test_every_role_sees_what_a_plain_table_shows(fresh_settings, tmp_path, role
         within = "live.market_bars_within('-infinity', 'infinity')"
         with pytest.raises(DENIED):
             run(ROWS.format(within))
-        site.sql(f"GRANT USAGE ON SCHEMA warm TO {everyone}")
+        site.sql(f"GRANT USAGE ON SCHEMA warm, tiering TO {everyone}")
         site.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA hot, warm TO {roles['reader']}")
         assert run(ROWS.format(within)) == run(ROWS.format("plain.market_bars"))
     assert f"{roles['reader']} can read hot.market_bars_" in remarks(site, "hot.market_bars")
@@ -143,7 +143,7 @@ def test_a_separate_warm_database_refuses_limited_roles(fresh_two_database_setti
     spread(site)
     site.sql("ALTER TABLE hot.market_bars ENABLE ROW LEVEL SECURITY")
     site.ok("install")
-    with session(site, database="warm") as run:
+    with session(site, "SET tiering.cold_rows = omit", database="warm") as run:
         assert len(run(ROWS.format("live.market_bars"))) == 4
         run("SET ROLE pg_read_all_data")
         with pytest.raises(DENIED, match="cannot be applied in the warm database"):

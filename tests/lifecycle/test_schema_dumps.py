@@ -3,7 +3,7 @@
 import re
 import shlex
 import subprocess
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psycopg2
@@ -13,6 +13,7 @@ import pytest
 from tests.support.setups.installation import Installation
 from tests.support.setups.rented_postgres import run_sql
 from tests.support.setups.shop import write_suite
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import open_current_stores, reuse_stores
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle.install import install_dataset
@@ -42,6 +43,7 @@ TABLES = {
 MONTHS = {"2024-03": 1, "2026-01": 1, "2026-02": -1, "2026-06": 1}
 """The value of `n` in a cold, a warm, a quarantined and a hot month."""
 WRITES = """
+    TRUNCATE {table} CASCADE;
     INSERT INTO {table} SELECT n, timestamptz '2020-01-05Z' + n * interval '1 month', n FROM generate_series(1, 99) n;
     INSERT INTO {table} (id, at) SELECT id, at FROM {table} ON CONFLICT DO NOTHING;
     UPDATE {table} SET id = id + 100, n = -n;
@@ -75,15 +77,21 @@ def tier(shop, *tables):
         shop.ok("install")
         for table in tables:
             for transition in ("hot-to-warm", "warm-to-cold"):
-                shop.tiering("run", transition, "--dataset", table, "--at", "2026-06-15T12:00Z")
+                shop.tiering("run", shown_name(transition), "--dataset", table, "--at", "2026-06-15T12:00Z")
             assert shop.sql(f"SELECT count(*) FROM {table} WHERE n > 0") == [(1,)]
             assert ("cold",) in shop.sql("SELECT tier FROM tiering.unit WHERE dataset = %s", (table,))
 
 
 @pytest.fixture
 def load_dump(fresh_settings):
+    with loading_dumps(fresh_settings) as load:
+        yield load
+
+
+@contextmanager
+def loading_dumps(settings):
     """Load the output of pg_dump with some arguments into a new, empty database, and return its URL."""
-    url = fresh_settings.hot_pg_url.get_secret_value()
+    url = settings.hot_pg_url.get_secret_value()
     original = psycopg2.extensions.parse_dsn(url)["dbname"]
     names = []
 
@@ -107,13 +115,11 @@ def load_dump(fresh_settings):
         run_sql(url, f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def documented_arguments(number):
-    """Return the arguments of the page's n-th command, which its n-th list for Rails has to repeat."""
+def documented_arguments():
+    """Return the arguments of the page's command, which its list for Rails has to repeat."""
     page = PAGE.read_text()
-    arguments = shlex.split(
-        re.findall(r'pg_dump (--schema-only --no.*?)"\$', page, re.DOTALL)[number].replace("\\\n", "")
-    )
-    assert re.findall('"(.*)"', re.findall("```ruby(.*?)```", page, re.DOTALL)[number]) == arguments[3:]
+    arguments = shlex.split(re.search(r'pg_dump (--schema-only --no.*?)"\$', page, re.DOTALL)[1].replace("\\\n", ""))
+    assert re.findall('"(.*)"', re.search("```ruby(.*?)```", page, re.DOTALL)[1]) == arguments[3:]
     return arguments
 
 
@@ -144,17 +150,20 @@ def test_a_whole_dump_and_the_documented_one_take_rows_of_any_date(fresh_setting
 
     assert_like_plain_tables(load_dump(["--schema-only"]), *TABLES)
 
-    url = load_dump(documented_arguments(1), is_filtered=True)
+    url = load_dump(documented_arguments(), is_filtered=True)
     assert_like_plain_tables(url, *TABLES)
     beside_ledger = [name for name in list_own_tables(url) if not re.match(r"tiering\.(?!marker)", name)]
     assert beside_ledger == ["hot.lines_late", "hot.ticks_late"]
 
 
-def test_the_documented_dump_of_ordinary_tables_has_none_of_our_tables(fresh_settings, tmp_path, load_dump):
-    tier(create_shop(fresh_settings, tmp_path, "sales"), "sales")
-    url = load_dump(documented_arguments(0), is_filtered=True)
-    assert_like_plain_tables(url, "sales")
-    assert list_own_tables(url) == []
+def test_the_tables_of_a_separate_hot_databases_dump_can_be_truncated(fresh_two_database_settings, tmp_path):
+    shop = create_shop(fresh_two_database_settings, tmp_path, "ticks")
+    shop.ok("install")
+    shop.move("ticks", "hot-to-warm")
+    with pytest.raises(psycopg2.errors.ObjectNotInPrerequisiteState, match="tiering delete"):
+        shop.sql("TRUNCATE ticks")
+    with loading_dumps(fresh_two_database_settings) as load_dump:
+        assert_like_plain_tables(load_dump(documented_arguments()), "ticks")
 
 
 def test_install_upgrades_the_guard_of_the_last_release(fresh_settings, tmp_path, load_dump):

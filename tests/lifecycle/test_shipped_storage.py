@@ -44,14 +44,14 @@ def test_a_store_without_storage_classes_holds_up_no_other_move(fresh_settings, 
         for at in (days_ago(1200), NOW):
             site.add_bars(at, 3)
         site.move("market_bars", "hot-to-warm", "warm-to-cold")
-        refused = site.tiering("run", "archive", "--dataset", "market_bars", "--at", NOW)
+        refused = site.tiering("run", "storage-class", "--dataset", "market_bars", "--at", NOW)
         assert refused.code
         assert "remove `storage`" in " ".join((refused.out + refused.err).split())
 
         site.add_bars(days_ago(1200), 1, first=3)
         site.move("market_bars", "merge")
         assert site.sql("SELECT row_count, storage_class FROM tiering.unit") == [(4, "STANDARD")]
-        assert site.tiering("run", "archive", "--dataset", "market_bars", "--at", NOW).code
+        assert site.tiering("run", "storage-class", "--dataset", "market_bars", "--at", NOW).code
         site.set_policy(("    storage: {GLACIER_IR: 3y}\n", ""))
         site.move("market_bars", "archive")
         assert site.sweep_at_once().code == 0

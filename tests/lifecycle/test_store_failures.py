@@ -18,6 +18,7 @@ from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import errors
@@ -187,7 +188,7 @@ def test_a_column_added_to_the_source_is_followed(fresh_two_database_settings: S
             for receipt in world.run(transition):
                 assert receipt.state is State.COMMITTED, receipt
         with world.stores.warm.transaction("read", "venue") as connection, connection.cursor() as cursor:
-            cursor.execute("SELECT venue FROM live.market_bars WHERE symbol = 'V'")
+            cursor.execute(f"{OMIT_COLD_ROWS} SELECT venue FROM live.market_bars WHERE symbol = 'V'")
             assert cursor.fetchall() == [("XNYS",)]
         assert {file.row_count for file in world.stores.lake.files("market_bars")} == {61, 1}
 

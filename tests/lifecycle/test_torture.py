@@ -11,6 +11,7 @@ import pytest
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tests.support.setups.table_dataset import NOW, POLICIES, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -143,6 +144,7 @@ def test_torture_values_come_back_from_every_tier_unchanged(mode: str, request: 
             assert [r.state for r in receipts] == [State.COMMITTED], receipts
             if transition is not Transition.WARM_TO_COLD:
                 with stores.warm.transaction("compare", transition) as connection:
+                    connection.cursor().execute(OMIT_COLD_ROWS)
                     assert differences(connection, "live.torture") == [], transition
 
         (cold,) = [u for u in stores.ledger.units("torture") if u.tier is Tier.COLD and u.row_count == len(ROWS)]

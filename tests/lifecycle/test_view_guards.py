@@ -139,11 +139,23 @@ def test_after_a_migration_the_views_fail_until_they_are_rebuilt(shop, changes):
         shop.assert_client_reads()
     if "numeric" in changes[0]:
         assert shop.tiering("convert", "orders", "--set", "qty = qty + 0 / (id - 28)").code
-        shop.assert_refused(OUTDATED, "tiering convert", RECENT)
+        shop.assert_refused(psycopg2.errors.ObjectNotInPrerequisiteState, "tiering convert", RECENT)
         shop.ok("convert", "orders", "--set", "qty = qty")
     else:
         shop.ok("install")
     shop.assert_same(RECENT)
+
+
+@slow
+def test_the_function_compares_text_by_the_columns_collation(shop):
+    shop.both('ALTER TABLE orders ALTER name TYPE varchar(9) COLLATE "und-x-icu"')
+    shop.ok("install")
+    select = "SELECT id, name > 'B', code > 'B' FROM {} WHERE at > '2026-01-01Z' ORDER BY id"
+    within = select.format("live.orders_within('2026-01-01Z', 'infinity')")
+    assert shop.sql(f"SET tiering.cold_rows = omit; {within}") == shop.sql(select.format("twin.orders"))
+    shop.ok("untier", "orders")
+    shop.ok("uninstall", "--yes")
+    assert shop.sql("SELECT to_regnamespace('live')") == [(None,)]
 
 
 @slow

@@ -19,6 +19,7 @@ from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tests.support.statement_forms import FORMS, RETRY, FormReaders, wrong_answers
+from tiering.cli.lifecycle.transitions import shown_name
 
 MOVES = int(os.environ.get("VIEW_MOVES", "12"))
 LAYOUTS = ("rows", "partitions", "own")
@@ -59,7 +60,7 @@ def open_readers(site, view, forms=FORMS):
 
 
 def move(transition):
-    return "run", transition, "--dataset", "t", "--at", NOW
+    return "run", shown_name(transition), "--dataset", "t", "--at", NOW
 
 
 @pytest.mark.parametrize(

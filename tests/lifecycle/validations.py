@@ -8,7 +8,7 @@ from tests.support.difficult import TEXTS
 from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 from tiering.model import State, Transition, Unit
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord
 
 HOSTILE = (
     *(TEXTS[name] for name in ("markup", "Markdown", "control characters", "right to left")),
@@ -18,7 +18,7 @@ HOSTILE = (
 
 def move_of(dataset, begin, transition=Transition.HOT_TO_WARM):
     unit = Unit(dataset, begin, begin + timedelta(days=1))
-    return MoveRecord(0, unit, transition, State.SEALED, "", "", MoveDetails(), 0, 0, 0, 0, {}, "", "", 0)
+    return MoveRecord(0, unit, MoveKind(transition), State.SEALED, "", "", MoveDetails(), 0, 0, 0, 0, {}, "", "", 0)
 
 
 def validated():

@@ -78,6 +78,7 @@ def assert_both_refuse(site, store, reason, verdict="problem"):
 )
 def test_the_unreadable_configuration_of_an_extension_is_omitted_and_named(server, shop, grants, names):
     server.admin(CRON + grants, shop.databases[0])
+    shop.allow_to_omit("cron.*")
     backup = shop.back_up()
     assert backup["state"] == "PROVEN"
     assert backup["consistency"].endswith(f"cannot read in full: {names}")

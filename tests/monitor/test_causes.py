@@ -178,6 +178,7 @@ def test_start_after_a_kill_is_notified_and_one_after_a_stop_is_not(fresh_settin
                 poller.poll(time.time() + seconds)
         return re.findall(r"UncleanShutdown(?=: Tiering)|UncleanShutdown is resolved", "\n".join(messages))
 
+    monkeypatch.setenv("TIERING_MONITOR_LOGIN", "me:secret")
     command = command_of("tiering.cli", "monitor", "--listen", "127.0.0.1:0")
     for number, expected in (
         (signal.SIGKILL, ["UncleanShutdown", "UncleanShutdown is resolved"]),
@@ -195,6 +196,7 @@ def test_a_delivery_that_raises_is_reported(fresh_settings, tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     for name, value in environment(fresh_settings).items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("TIERING_MONITOR_LOGIN", "me:secret")
     messages = []
     stop = threading.Event()
 

@@ -87,7 +87,7 @@ def store(ledger, validation, days=10, dataset="readings"):
 
 
 @contextmanager
-def served(ledger, policy_file, login="me:secret"):
+def served(ledger, policy_file):
     """Yield a function that requests a path and returns the status, the headers and the body."""
 
     def get(path, headers=LOGIN):
@@ -99,7 +99,7 @@ def served(ledger, policy_file, login="me:secret"):
             with refused:
                 return refused.code, refused.headers, refused.read().decode()
 
-    with MonitorServer("127.0.0.1:0", Poller([]), login and SecretStr(login), DataDocs(ledger, policy_file)) as server:
+    with MonitorServer("127.0.0.1:0", Poller([]), SecretStr("me:secret"), DataDocs(ledger, policy_file)) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield get
@@ -139,15 +139,10 @@ def test_hostile_text_stays_text_and_every_link_stays_on_the_monitor(ledger, pol
 
 
 @pytest.mark.slow
-def test_samples_are_withheld_without_a_login(ledger, policy_file):
+def test_samples_need_the_login(ledger, policy_file):
     store(ledger, validated())
-    with served(ledger, policy_file, login=None) as get:
-        for path in (UNIT, f"{UNIT}?format=json"):
-            status, _, source = get(path, {})
-            assert status == 200
-            assert not re.search("value {{7|key {{7|observed {{7", source)
-        assert "TIERING_MONITOR_LOGIN" in get(UNIT, {})[2]
     with served(ledger, policy_file) as get:
+        assert get(f"{UNIT}?format=json", {})[0] == 401
         assert "value {{7*7}}" in str(json.loads(get(f"{UNIT}?format=json")[2]))
 
 

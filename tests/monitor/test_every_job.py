@@ -43,7 +43,7 @@ from tiering.policy.deployments import derive_deployments
 from tiering.policy.parser import parse_policies
 from tiering.stores.mongo.server.connection import with_database
 
-ON_DEMAND = {"update", "rehydrate", "reconcile", "recover", "repair", "replication", "failover", "failback"}
+ON_DEMAND = {"rehydrate", "reconcile", "recover", "repair", "replication", "failover", "failback"}
 """The flows that a policy does not ask for. A person or an alert starts them."""
 
 SERVICES = {
@@ -77,7 +77,6 @@ def write_full_policy():
     document["datasets"]["index_bars"]["cold_rows"] = "read"
     limits = {"scale_out": 0.8, "scale_in": 0.3, "min_nodes": 3, "max_nodes": 5}
     document["auto_scaling"] = {"redis_cluster": limits, "postgresql_replicas": limits}
-    document["defaults"] = 0.9  # with which `up` starts the WAL archiver and the heartbeat
     return yaml.safe_dump(document, sort_keys=False)
 
 

@@ -45,8 +45,6 @@ def test_a_missing_backup_is_reported_by_all_three_and_stops_the_ping(project):
     project.install(more=BACKUPS)
     assert project.alerts() == {("BackupOverdue", "lake/main")}
     assert project.take_messages() == [], "only with --notify"
-    assert doctor(project, code=0) == {"BackupOverdue": "limit"}, "the released exit code"
-    project.write_policy(more=f"{BACKUPS}defaults: 0.9\n")
     assert doctor(project, code=3) == {"BackupOverdue": "problem"}
 
     poll_for_hours(project.directory)

@@ -1,7 +1,7 @@
 """What runs when nothing is due reads almost nothing of a large table, and still finds every due row."""
 
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -9,6 +9,7 @@ from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
 from tests.support.wait import wait_until
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import load_policies
 from tiering.model.watched import Series
 from tiering.monitor.data import collect_data
@@ -90,7 +91,7 @@ class Events(OrdersInstallation):
             for source in (pages.data, pages.units("events")):
                 assert source.refresh().wait(time.monotonic() + 600).value
         for transition in ("hot-to-warm", "compress", "warm-to-cold", "expire"):
-            assert self.ok("run", transition, "--at", NOW, "--json").json["receipts"] == []
+            assert self.ok("run", shown_name(transition), "--at", NOW, "--json").json["receipts"] == []
         for command in (["plan"], ["explain", "events"], ["placement"], ["sweep"]):
             self.ok(*command, "--at", NOW)
         for command in ("scrub", "compact"):
@@ -211,6 +212,8 @@ def test_each_type_of_time_is_estimated_with_and_without_statistics(fresh_settin
 )
 def test_a_deleted_row_in_the_statistics_expires_nothing(fresh_settings, tmp_path, tables):
     site = Events.create(fresh_settings, tmp_path, tables)
+    site.policy = f"age_from: newest_row\n{site.policy}"  # only this rule reads the newest row from the statistics
+    site.set_policy()
     later = NOW + timedelta(days=4000)
     site.add(50, 10, NOW - timedelta(days=140))
     site.add(50, 10, NOW - timedelta(days=170))
@@ -288,17 +291,18 @@ def test_a_collection_is_not_counted(fresh_settings, tmp_path):
     site = Events.configured(fresh_settings, tmp_path)
     site.set_policy(
         ("compression: 4mo, ", ""),
-        ("table: Shop.events", "hot: mongodb, collection: events"),
+        ("table: Shop.events", "hot: mongodb, collection: events, late: accept"),
         ("key: [id]", "key: [_id]"),
     )
     count = 50_000
+    now = datetime.now(UTC)  # the monitor would count documents that are due
     with site.mongo() as database:
-        database.events.insert_many({"at": NOW - timedelta(minutes=n)} for n in range(count))
+        database.events.insert_many({"at": now - timedelta(minutes=n)} for n in range(count))
         site.ok("install")
         database.command("profile", 2)
         site.idle_for_an_hour()
         database.command("profile", 0)
         entries = list(database.system.profile.find({"ns": f"{database.name}.events"}))
         assert 0 < sum(max(e.get("keysExamined", 0), e.get("docsExamined", 0)) for e in entries) < count / 100
-        database.events.insert_one({"at": NOW - timedelta(days=140)})
-    assert site.planned_rows(NOW) == [1]
+        database.events.insert_one({"at": now - timedelta(days=140)})
+    assert site.planned_rows(now) == [1]

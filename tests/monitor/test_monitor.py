@@ -22,6 +22,7 @@ from psycopg2.extras import REPLICATION_PHYSICAL, PhysicalReplicationConnection
 from pydantic import SecretStr
 from redis import Redis
 
+from tests.support.monitor_login import LOGIN
 from tests.support.setups.access_client import (
     OneRedis,
     client,
@@ -256,7 +257,7 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
             assert families["tiering_connection_pool_utilization"].samples[0].value > 0
             assert sum(len(one.samples) for one in families.values()) < 100
             with pytest.raises(errors.SettingsError, match="in use"):
-                MonitorServer(f"127.0.0.1:{server.server_port}", poller, None)
+                MonitorServer(f"127.0.0.1:{server.server_port}", poller, LOGIN)
             address = f"http://127.0.0.1:{server.server_port}"
             assert check_monitor(address, SecretStr("me:secret")) == ""
             assert "401" in check_monitor(address, None)
@@ -265,7 +266,7 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
             server.shutdown()
         assert "is unreachable" in check_monitor(address, SecretStr("me:secret"))
     with pytest.raises(errors.SettingsError, match="the address is invalid"):
-        MonitorServer("here", poller, None)
+        MonitorServer("here", poller, LOGIN)
 
 
 def test_silences_are_stored_in_the_database(settings: Settings) -> None:

@@ -8,7 +8,6 @@ import re
 import shutil
 import threading
 import time
-import urllib.request
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -19,6 +18,7 @@ from pydantic import SecretStr
 from tests.monitor.decade import DAY, lay_out
 from tests.support.commands import environment
 from tests.support.difficult import TEXTS, acting, squeezed
+from tests.support.monitor_login import LOGIN, read_page
 from tests.support.setups.shop import OrdersInstallation
 from tiering import errors
 from tiering.backup import api as backups
@@ -81,12 +81,12 @@ def command(settings, monkeypatch, capsys, tmp_path):
 def visit(request):
     """Get a page as it is served, or as the DOM of a browser, which must request nothing from another host."""
     if request.param == "http":
-        yield lambda url: urllib.request.urlopen(url, timeout=600).read().decode()
+        yield read_page
         return
     from tests.text.browser import listening, shown
 
     with listening() as (port, requested):
-        yield lambda url: shown(url, port)
+        yield lambda url: shown(url.replace("//", f"//{LOGIN.get_secret_value()}@"), port)
     assert not requested
 
 
@@ -98,7 +98,7 @@ def site_of(settings):
 
 @contextmanager
 def serving(site):
-    with MonitorServer("127.0.0.1:0", site.poller, None, site=site) as server:
+    with MonitorServer("127.0.0.1:0", site.poller, LOGIN, site=site) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
@@ -156,8 +156,9 @@ def test_map_has_the_hot_rows_of_children_and_the_last_move(fresh_settings, tmp_
 
 def test_hostile_text_stays_text(own_settings, visit):
     hold = "INSERT INTO tiering.hold (dataset, begin_at, reason, placed_by) VALUES ('trades', %s, %s, 'test')"
-    move = """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, problem, lease_owner)
-              VALUES ('trades', %s, %s, 1, 'compress', 'QUARANTINED', %s, %s)"""
+    move = """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, kind, transition, state, problem,
+                                        lease_owner)
+              VALUES ('trades', %s, %s, 1, 'compress', 'compress', 'QUARANTINED', %s, %s)"""
     with site_of(own_settings) as (site, stores), serving(site) as url:
         with stores.warm.transaction("fill", "the ledger") as connection:
             for age, text in enumerate(TEXTS.values(), 10):

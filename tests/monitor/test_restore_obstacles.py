@@ -28,7 +28,6 @@ disaster_recovery:
     maps: {{store: postgresql, query: "SELECT * FROM trips"}}
   tiers:
     1: {{components: [maps], rto: 1h, rpo: 2h}}
-defaults: 0.9
 """
 TRIPS = """CREATE EXTENSION postgis; CREATE TABLE trips (id int PRIMARY KEY, route geometry);
            INSERT INTO trips VALUES (1, 'CIRCULARSTRING(0 0, 1 1, 2 0)')"""
@@ -80,9 +79,9 @@ def test_a_missing_extension_is_named_everywhere_and_used_once_it_is_installed(f
         assert (remark["verdict"], "PostgreSQL 18 with postgis" in remark["remedy"]) == ("problem", True)
 
         project.tiering("heartbeat", "--seconds", "2")
-        [backup] = read_json(project, "backup", "postgresql")["backups"]
+        [backup] = read_json(project, "backup", "postgresql", code=3)["backups"]
         assert "public.trips" in backup["unread"][0]
-        assert "PROVEN in part" in project.tiering("backups").stdout
+        assert "INCOMPLETE" in project.tiering("backups").stdout
         assert backup["backup_id"] in find_remarks(project, "test restore")[0]["remedy"]
         drill = project.tiering("drill", "--tier", "1", "--json", code=None)
         assert drill.returncode != 0
@@ -90,7 +89,7 @@ def test_a_missing_extension_is_named_everywhere_and_used_once_it_is_installed(f
 
         with installed(project, postgis):
             project.tiering("backups", "verify", backup["backup_id"], "--prove")
-            assert "in part" not in project.tiering("backups").stdout
+            assert "INCOMPLETE" not in project.tiering("backups").stdout
             assert find_remarks(project, "extensions", "test restore") == []
             project.tiering("drill", "--tier", "1")
 
@@ -129,7 +128,7 @@ def test_a_recovery_refreshes_a_view_or_names_it_as_doctor_has_foreseen(fresh_se
 
         # PostgreSQL 18 refreshes with a fixed search_path.
         project.add_settings(SCRATCH_PG_URL=url_on_18("postgres"))
-        assert 'public."z stats"' in read_json(project, "backup", "postgresql")["backups"][0]["unread"][0]
+        assert 'public."z stats"' in read_json(project, "backup", "postgresql", code=3)["backups"][0]["unread"][0]
         [remark] = find_remarks(project, "test restore")
         assert (remark["verdict"], "ALTER FUNCTION" in remark["text"]) == ("problem", True)
         summary = read_json(project, "restore", "--store", "postgresql", "--into", url_on_18("newer"))["what"]

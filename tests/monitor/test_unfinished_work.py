@@ -4,17 +4,19 @@ import re
 import subprocess
 import sys
 import threading
-import urllib.request
-from contextlib import closing, contextmanager
+from contextlib import closing
+from functools import partial
 
 import psycopg2
 import pytest
 
-from tests.corrections.notes import COLD, DOCUMENTS, HOT, TODAY, WARM, NotesInstallation, time_of, unit_of
+from tests.corrections.notes import COLD, DOCUMENTS, HOT, TABLE, TODAY, WARM, NotesInstallation, time_of, unit_of
 from tests.corrections.orders import HALVE, ITEMS, ITEMS_ENTRY, Orders, list_commands, saved_orders
 from tests.lifecycle.saved_stores import SavedStores
 from tests.suites.hints.following import follow, refusal_of
+from tests.support.failing_commands import at_audit_row, fail_at
 from tests.support.growth import calls
+from tests.support.monitor_login import LOGIN, read_page
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.wait import wait_until
 from tiering import errors
@@ -49,21 +51,8 @@ def orders(saved_stores, tmp_path):
         yield site
 
 
-@contextmanager
-def at_audit_row(site, condition, statement):
-    """Run a PL/pgSQL statement in the transactions that write such an audit row."""
-    script = f"""CREATE FUNCTION public.interfere() RETURNS trigger LANGUAGE plpgsql
-                     AS $$BEGIN {statement}; RETURN NEW; END$$;
-                 CREATE TRIGGER interfere BEFORE INSERT ON tiering.audit FOR EACH ROW WHEN ({condition})
-                     EXECUTE FUNCTION public.interfere()"""
-    site.sql(script, database="warm")
-    yield
-    site.sql("DROP FUNCTION public.interfere CASCADE", database="warm")
-
-
 def fail(site, words, condition=AT_THE_WARM_UNIT):
-    with at_audit_row(site, condition, "RAISE 'on purpose'"):
-        assert site.tiering(*words).code
+    fail_at(site, words, condition)
 
 
 def kill(site, words, condition=AT_THE_WARM_UNIT):
@@ -99,8 +88,12 @@ def list_unfinished(site):
     return [work for dataset in datasets for work in dataset["unfinished"]]
 
 
-def warnings_of(site, name="orders", engine="duckdb"):
-    return site.ok("query", f"SELECT count(*) FROM {name}", "--engine", engine).err
+def query_all(site, name="orders", engine="auto"):
+    return site.tiering("query", f"SELECT * FROM {name}", "--engine", engine)
+
+
+def refusal_of_query(site, name):
+    return refusal_of(site, "query", f"SELECT count(*) FROM {name}")
 
 
 def read_overview(site):
@@ -108,10 +101,10 @@ def read_overview(site):
         pages = MonitorSite(
             Poller([]), PageSources(load_settings(), stores, is_reused=False), "http://127.0.0.1:1", 600
         )
-        with MonitorServer("127.0.0.1:0", pages.poller, None, site=pages) as server:
+        with MonitorServer("127.0.0.1:0", pages.poller, LOGIN, site=pages) as server:
             threading.Thread(target=server.serve_forever, daemon=True).start()
             try:
-                return urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}", timeout=600).read().decode()
+                return read_page(f"http://127.0.0.1:{server.server_port}")
             finally:
                 server.shutdown()
 
@@ -122,7 +115,9 @@ def require_reported(orders, kind):
     assert work["kind"] == kind
     assert work["cause"] in read_overview(orders)
     doctor = orders.tiering("doctor", "--json").out
-    for text in (orders.ok("status").err, doctor, warnings_of(orders), warnings_of(orders, engine="postgres")):
+    queries = [query_all(orders), query_all(orders, engine="postgres")]
+    assert {bool(ran.code) for ran in queries} == {kind != "untier"}
+    for text in (orders.ok("status").err, doctor, *(ran.err for ran in queries)):
         assert text.count(work["cause"]) == 1
         assert work["remedy"] in text
     assert list_alerts(orders) == [("WorkUnfinished", "orders")]
@@ -132,7 +127,7 @@ def require_reported(orders, kind):
 def require_settled(orders):
     assert list_unfinished(orders) == []
     assert list_alerts(orders) == []
-    assert "finish" not in warnings_of(orders)
+    assert "finish" not in query_all(orders).err
     orders.compare()
 
 
@@ -175,6 +170,25 @@ def test_a_killed_erasure_is_reported_until_it_is_run_again(orders):
     orders.ok(*finish)
 
     orders.sql("DELETE FROM plain WHERE person = 'anna'")
+    require_settled(orders)
+
+
+def test_a_half_done_erasure_fails_the_reads_of_the_ranges_with_the_persons_moved_rows(orders):
+    orders.sql("""CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'on purpose'; END$$;
+                  CREATE TRIGGER stop BEFORE UPDATE ON tiering.unit FOR EACH ROW WHEN (OLD.tier = 'cold')
+                  EXECUTE FUNCTION stop()""")
+    orders.refused(*ERASE)
+    orders.sql("DROP FUNCTION stop CASCADE")
+    orders.sql("DELETE FROM plain WHERE person = 'anna'")
+
+    assert [work["kind"] for work in list_unfinished(orders)] == ["erasure"]
+    assert all(query_all(orders, engine=engine).code for engine in ("auto", "postgres"))
+    with pytest.raises(psycopg2.Error, match="an erasure of rows of orders has not finished"):
+        orders.sql(f"SELECT * FROM live.orders WHERE ts >= '{time_of(WARM)}'")
+    recent = f"SELECT id FROM {{}} WHERE ts >= '{time_of(WARM - 1)}'"
+    assert orders.sql(recent.format("live.orders")) == orders.sql(recent.format("plain"))
+
+    follow(orders, refusal_of_query(orders, "orders"), "erase", ID="anna", REASON="a request")
     require_settled(orders)
 
 
@@ -293,7 +307,7 @@ def test_finishing_the_undo_of_a_family_unit_undoes_no_earlier_move(fresh_settin
     orders.move_all()
     kill(orders, ("undo", unit_of("orders", COLD)), "NEW.action = 'undo' AND NEW.dataset = 'orders'")
 
-    [finish] = list_commands(warnings_of(orders, "items"))
+    [finish] = list_commands(query_all(orders, "items").err)
     orders.ok(*finish)
 
     assert orders.sql(f"SELECT tier FROM tiering.unit WHERE begin_at <= '{time_of(COLD)}'") == [("warm",), ("warm",)]
@@ -308,18 +322,20 @@ def test_a_killed_discard_is_reported_until_it_is_finished_or_abandoned(orders, 
     [work] = list_unfinished(orders)
     orders.ok(*list_commands(work["remedy"], REASON="unused")[way_out])
 
-    assert (list_unfinished(orders), orders.count("orders")) == ([], row_count)
+    remains = orders.ok("delete", "orders", "--where", "true", "--dry-run", "--json").json["row_count"]
+    assert (list_unfinished(orders), remains) == ([], row_count)
 
 
 @pytest.mark.parametrize("way_out", ["finish", "abandon"])
 @pytest.mark.parametrize("words", [UNTIER, ("convert", "orders", "--set", "total = total + 1")], ids=lambda w: w[0])
 def test_convert_and_untier_wait_for_an_unfinished_update(orders, words, way_out):
     fail(orders, UPDATE)
-    rows = orders.rows("orders")
+    read_units = partial(orders.sql, "SELECT begin_at, tier, location FROM tiering.unit ORDER BY 1")
+    units = read_units()
 
     refusal = orders.refused(*words)
 
-    assert (orders.rows("orders"), orders.sql("SELECT count(*) FROM orders")) == (rows, [(2,)])
+    assert (read_units(), orders.sql("SELECT count(*) FROM orders")) == (units, [(2,)])
     if way_out == "finish":
         orders.ok(*UPDATE)
         orders.sql("UPDATE plain SET total = total / 2")
@@ -404,26 +420,28 @@ def test_an_untier_is_reported_until_its_withheld_rows_are_corrected(orders):
     require_settled(orders)
 
 
-def test_a_query_of_a_child_warns_of_a_delete_from_its_parent_in_two_databases(fresh_two_database_settings, tmp_path):
+def test_a_query_of_a_child_fails_after_a_delete_from_its_parent_in_two_databases(
+    fresh_two_database_settings, tmp_path
+):
     orders = Orders.at(without_mongo(fresh_two_database_settings), tmp_path, more_datasets=ITEMS_ENTRY)
     orders.fill(ITEMS)
     orders.sql("INSERT INTO items SELECT id, id, ts FROM orders")
     orders.move("orders", "hot-to-warm", at=TODAY)
     fail(orders, DELETE, f"{AT_THE_WARM_UNIT} AND NEW.dataset = 'orders'")
 
-    [abandon] = list_commands(warnings_of(orders, "items"))
+    [abandon] = list_commands(refusal_of_query(orders, "items"))
     orders.ok(*abandon)
 
     require_settled(orders)
     assert orders.count("items") == 6
 
 
-def test_a_query_of_a_collection_warns_of_a_failed_delete(fresh_settings, tmp_path):
+def test_a_query_of_a_collection_fails_after_a_failed_delete(fresh_settings, tmp_path):
     site = NotesInstallation.create(fresh_settings, tmp_path, DOCUMENTS)
     site.fill(DOCUMENTS, (HOT, WARM))
     fail(site, ("delete", DOCUMENTS, "--where", "person = 'anna'"))
 
-    [abandon] = list_commands(warnings_of(site, DOCUMENTS))
+    [abandon] = list_commands(refusal_of_query(site, DOCUMENTS))
     site.ok(*abandon)
 
     assert list_unfinished(site) == []
@@ -442,8 +460,25 @@ def test_a_failed_call_of_the_client_is_reported_until_it_is_repeated(orders):
     require_settled(orders)
 
 
-def test_a_query_reads_the_open_work_once_and_needs_no_privilege_on_the_erasures(orders):
-    assert calls(lambda: warnings_of(orders), "read_open_work") == 1
+@pytest.mark.parametrize("dataset", [TABLE, DOCUMENTS])
+def test_the_client_finishes_its_failed_delete_in_every_tier(fresh_settings, tmp_path, dataset):
+    site = NotesInstallation.create(fresh_settings, tmp_path, dataset)
+    site.fill(dataset, (HOT, WARM, COLD))
+    with site.entered(), open_sync_access() as access:
+        with at_audit_row(site, AT_THE_WARM_UNIT, "RAISE 'on purpose'"), pytest.raises(errors.TieringError):
+            access.delete(dataset, where={"person": "anna"}, budget=600)
+        with pytest.raises(errors.UnfinishedChange):
+            access.read(dataset, time_of(COLD), TODAY, budget=600)
+
+        access.delete(dataset, where={"person": "anna"}, budget=600)
+
+    site.forget(dataset, lambda person, age, note: person == "anna")
+    site.check(dataset)
+
+
+def test_a_query_reads_the_open_work_twice_and_needs_no_privilege_on_the_erasures(orders):
+    """Once is for the warnings, and once in the snapshot of its rows."""
+    assert calls(lambda: query_all(orders), "read_open_work") == 2
     fail(orders, DELETE)
 
     with closing(psycopg2.connect(orders.setting("warm_pg_url"))) as connection:  # its transaction is rolled back

@@ -48,9 +48,9 @@ def round_trip(site, scale, seed):
             (site.directory / "command").write_text(words[0])
             return site.ok(*words)
 
-        run("init", *names, "--after", "1mo", "--out", "deployments/policies.yaml", "--force")
+        run("init", *names, "--older-than", "1mo", "--out", "deployments/policies.yaml", "--force")
         run("install")
-        run("run", "warm-to-cold", "--at", NOW)
+        run("run", "to-cold", "--at", NOW)
         for name in WRITES:
             [(left, every)] = site.sql(f"SELECT count(*), (SELECT count(*) FROM twin.{name}) FROM {_table(name)}")
             assert left < 0.8 * every, name

@@ -1,8 +1,10 @@
 """Which existing collections are refused, and that the others give their twin's answers."""
 
+from datetime import timedelta
 from urllib.parse import urlsplit
 
 import pytest
+import yaml
 from bson import ObjectId
 from gridfs import GridFS
 from pydantic import SecretStr
@@ -109,6 +111,9 @@ def test_a_user_who_may_not_bypass_the_validator_returns_what_is_valid(site, fre
     address = urlsplit(site.setting("hot_mongo_url")).netloc.rpartition("@")[2]
     url = SecretStr(f"mongodb://mover:of-a-test@{address}/{site.database.name}?directConnection=true")
     site.configured(fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url}), site.directory)
+    site.ok("install")
+    assert "dbAdmin" in site.tiering("run", "hot-to-warm", "--at", NOW).err
+    site.set_policy(("unit:", "late: accept, unit:"))
     site.tier()
     assert ("bypassDocumentValidation" in site.tiering("untier", "leads").err, len(site.raw("leads"))) == (True, 20)
     site.database.command("grantRolesToUser", "mover", roles=["dbAdmin"])
@@ -174,3 +179,11 @@ def test_a_time_can_be_nested_or_in_the_object_id(site, path, column, dated):
 def test_object_ids_that_are_counters_are_not_drafted_as_times(site):
     site.fill(lambda n, at: {"_id": ObjectId((n + 1).to_bytes(4) * 3)})
     assert not site.inspect("leads")["leads"]["is_ready"]
+
+
+@slow
+@pytest.mark.parametrize(("days", "late"), [(0, None), (3, "accept")], ids=["imported", "crawled"])
+def test_init_allows_old_documents_if_they_keep_arriving(site, days, late):
+    site.fill(lambda n, at: {"_id": ObjectId.from_datetime(NOW - timedelta(days=days * n, seconds=n)), "at": at})
+    site.ok("init", "leads", "--older-than", "6mo", "--out", "draft.yaml")
+    assert yaml.safe_load((site.directory / "draft.yaml").read_text())["datasets"]["leads"].get("late") == late

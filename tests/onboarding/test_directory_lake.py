@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from pyiceberg.table import StaticTable
 
 from tests.suites.hints.following import follow, printed_command, refusal_of
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_rows
 from tests.support.setups.directory_lake import ERASE, DirectoryInstallation, sweep_later
 from tests.support.setups.installation import NOW
 from tiering import errors
@@ -125,9 +125,8 @@ def test_rows_are_moved_erased_and_read_by_other_engines(site):
     assert [(row["id"], row["note"]) for row in scanned.to_pylist()] == expected
     on_disk = duckdb.execute("SELECT DISTINCT buyer FROM read_parquet($1)", [f"{site.lake}/lake/**/*.parquet"])
     assert ("buyer-1",) not in on_disk.fetchall()
-    with iceberg_reader(LakeDirectory(site.lake)) as engine:
-        statement = "SELECT id, note FROM iceberg_scan($1) ORDER BY id"
-        assert engine.execute(statement, [table["metadata"]]).fetchall() == expected
+    statement = "SELECT id, note FROM iceberg_scan($1) ORDER BY id"
+    assert read_iceberg_rows(LakeDirectory(site.lake), statement, [table["metadata"]]) == expected
 
     site.ok("untier", "orders")
     assert site.sql("TABLE orders ORDER BY id") == site.sql("TABLE plain ORDER BY id")

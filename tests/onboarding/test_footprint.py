@@ -54,16 +54,18 @@ def test_an_enum_is_replaced_between_the_commands_that_the_failure_names(
     if tier == "compress":  # a migration without a transaction stops half way
         site.both(REPLACE_ENUM)
         migration = "DROP TYPE st_old"
-    with pytest.raises(psycopg2.Error, match="tiering migration begin"):
+    with pytest.raises(psycopg2.Error, match="tiering enum-migration --help"):
         site.own(migration)
     for _ in range(2):
-        site.ok("migration", "begin")
+        site.ok("enum-migration", "begin")
     assert "tiering enum-migration end" in site.run("t").err
     with pytest.raises(psycopg2.Error, match="tiering enum-migration end"):
         site.sql("TABLE live.t")
     site.both(migration)
+    assert "has lost enum labels" in site.tiering("query", "SELECT past FROM t").err
+    site.ok("enum-migration", "end")
+    site.ok("convert", "t")
     site.assert_same_answer("t")
-    site.ok("migration", "end")
     assert site.sql("SELECT DISTINCT has_table_privilege('public', 'live.t', 'SELECT') FROM live.t") == [(True,)]
     assert_way_back(site)
 
@@ -72,9 +74,9 @@ def test_an_enum_is_replaced_between_the_commands_that_the_failure_names(
 @pytest.mark.parametrize("tier", ["compress", "warm-to-cold"])
 def test_an_enum_is_dropped_for_good(fresh_settings, tmp_path, tier):
     site = open_with_enum(fresh_settings, tmp_path, tier)
-    site.ok("migration", "begin")
+    site.ok("enum-migration", "begin")
     site.both("DROP INDEX open_rows; ALTER TABLE t ALTER s TYPE text, DROP past; DROP TYPE st")
-    site.ok("migration", "end")
+    site.ok("enum-migration", "end")
     site.ok("convert", "t", "--discard", "past")
     assert_way_back(site)
 
@@ -82,10 +84,10 @@ def test_an_enum_is_dropped_for_good(fresh_settings, tmp_path, tier):
 @slow
 def test_warm_rows_with_a_lost_label_are_converted_after_the_migration(fresh_settings, tmp_path):
     site = open_with_enum(fresh_settings, tmp_path, "hot-to-warm")
-    site.ok("migration", "begin")
+    site.ok("enum-migration", "begin")
     expression = "replace(s::text, 'done', 'failed')"
     site.both(REPLACE_ENUM.replace("'done', ", "").replace("s::text", expression) + "; DROP TYPE st_old")
-    assert "tiering convert t" in site.tiering("migration", "end").err
+    assert "tiering convert t" in site.tiering("enum-migration", "end").err
     site.ok("convert", "t", "--set", f"s = {expression}")
     assert site.sql("TABLE live.t ORDER BY id") == site.twin("TABLE t ORDER BY id")
     assert_way_back(site)
@@ -98,6 +100,9 @@ def test_a_swapped_table_can_be_dropped_at_once(fresh_settings, tmp_path):
     site.move("t", "hot-to-warm")
     site.both("""ALTER TABLE t RENAME TO previous; CREATE TABLE t (LIKE previous INCLUDING ALL);
                  INSERT INTO t TABLE previous; DROP TABLE previous""")
+    with pytest.raises(psycopg2.Error, match="tiering install"):  # a view cannot tell a copy from another table
+        site.sql("TABLE live.t")
+    site.ok("install")
     assert site.sql("TABLE live.t ORDER BY id") == site.twin("TABLE t ORDER BY id")
     assert_way_back(site)
 

@@ -21,10 +21,14 @@ def site(fresh_settings, tmp_path):
 
 def init(site, *words):
     """Return the reported sources by name, and the drafted datasets."""
-    ran = site.ok("init", "--min-mb", 0, "--out", DRAFT, "--force", "--json", "--at", NOW, *words)
+    ran = site.tiering("init", "--min-mb", 0, "--out", DRAFT, "--force", "--json", "--at", NOW, *words)
+    sources = {one["name"]: one for one in ran.json["sources"]}
+    assert ran.code == (0 if ran.json["file"] else 3), ran
+    if not ran.json["file"]:
+        return sources, {}
     drafted = yaml.safe_load((site.directory / DRAFT).read_text())
-    assert list(drafted) == ["history", "sweep", "prices", "datasets"]
-    return {one["name"]: one for one in ran.json["sources"]}, drafted["datasets"] or {}
+    assert list(drafted) == ["history", "prices", "datasets"]
+    return sources, drafted["datasets"]
 
 
 def said(source, is_blocking=False):
@@ -51,7 +55,8 @@ def test_init_names_what_will_change_and_changes_nothing(site):
         assert name in said(sources["public.orders"])
     assert "no index" in said(sources["public.trades"])
     assert "no time in about 1 of" in said(sources["public.trades"])
-    assert "refunds_event_id_fkey" in said(sources["public.events"], True)
+    [blocking] = [finding for finding in sources["public.events"]["findings"] if finding["is_blocking"]]
+    assert "refunds_event_id_fkey" in blocking["remedy"]
     site.ok("policies", "lint")
     assert "public.orders + public.order_items" in site.ok("init", "orders").out
 
@@ -107,12 +112,14 @@ def test_drafted_collections_move(site):
         database.create_collection("ring", capped=True, size=4096).insert_one({"at": NOW})
         database.create_collection("empty")
         sources, datasets = init(site)
+        assert set(datasets) == {"ticks", "lines"}
+        assert ("n_1" in said(sources["pageViews"], True), "latest" in said(sources["pageViews"])) == (True, True)
+        _, datasets = init(site, "--acknowledge", "unique:n_1")
         assert set(datasets) == {"page_views", "ticks", "lines"}
-        assert ("n_1" in said(sources["pageViews"]), "latest" in said(sources["pageViews"])) == (True, True)
         site.ok("install")
         with site.entered(), open_current_stores() as stores:
             assert str(stores.policies.restore_window) == "35d"
-        site.ok("run", "warm-to-cold", "--at", NOW)
+        site.ok("run", "to-cold", "--at", NOW)
         for name, entry in datasets.items():
             assert (database[entry["collection"]].count_documents({}), site.count(name)) == (2, 3)
 
@@ -146,14 +153,15 @@ def test_names_stay_text_in_the_draft(site):
 def test_bad_arguments_write_nothing(site):
     for words in (
         "nothing",
-        "--after soon",
+        "--older-than soon",
         "--zone Mars",
         "--time-column at",
         "--time-column nothing=at",
         f"--out {DRAFT}",
     ):
         assert site.tiering("init", *words.split()).code == 2, words
-    assert "--min-mb" in site.ok("init").err
+    empty = site.tiering("init")
+    assert (empty.code, "--min-mb" in empty.err) == (3, True)
     (site.directory / ".env").write_text("")
     assert "TIERING_HOT_PG_URL" in site.tiering("init").err
     assert not (site.directory / "policies.yaml").exists()

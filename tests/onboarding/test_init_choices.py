@@ -33,8 +33,9 @@ def create(site, **tables):
 
 def draft(site, *words):
     """Return the datasets that are ready, and the report."""
-    report = site.ok("init", "--min-mb", 0, "--out", DRAFT, "--force", "--json", "--at", NOW, *words).out
-    return yaml.safe_load((site.directory / DRAFT).read_text())["datasets"] or {}, report
+    ran = site.tiering("init", "--min-mb", 0, "--out", DRAFT, "--force", "--json", "--at", NOW, *words)
+    assert ran.code in (0, 3), ran
+    return yaml.safe_load((site.directory / DRAFT).read_text())["datasets"] if ran.json["file"] else {}, ran.out
 
 
 def values_of(datasets, key):
@@ -44,7 +45,7 @@ def values_of(datasets, key):
 @reuse_stores()
 def move(site):
     site.ok("install")
-    site.ok("run", "warm-to-cold", "--at", NOW)
+    site.ok("run", "to-cold", "--at", NOW)
 
 
 def test_the_time_is_chosen_by_the_data(site):
@@ -66,7 +67,7 @@ def test_the_time_is_chosen_by_the_data(site):
 def test_a_doubtful_time_waits_for_the_owner(site):
     create(
         site,
-        rivals=("id text PRIMARY KEY, created_at date, history_date date", "n, copied, at"),
+        rivals=("id text PRIMARY KEY, created_at date, event_date date", "n, copied, at"),
         sparse=("id int PRIMARY KEY, at date", "n, CASE WHEN n % 3 = 0 THEN at END"),
         unordered=("id int PRIMARY KEY, at date", "n, copied"),
         sessions=("id text PRIMARY KEY, last_seen date", "n, at"),
@@ -74,11 +75,11 @@ def test_a_doubtful_time_waits_for_the_owner(site):
     )
     datasets, report = draft(site)
     assert (datasets, report.count("may be the wrong time")) == ({}, 5)
-    options = "sparse unordered --time-column at --time-column public.rivals=history_date --time-column numbers=t"
+    options = "sparse unordered --time-column at --time-column public.rivals=event_date --time-column numbers=t"
     chosen = values_of(draft(site, *options.split())[0], "time_column")
-    assert chosen == {"sparse": "at", "unordered": "at", "rivals": "history_date", "numbers": "t"}
+    assert chosen == {"sparse": "at", "unordered": "at", "rivals": "event_date", "numbers": "t"}
     refusal = site.tiering("init", "rivals", "--time-column", "id")
-    assert (refusal.code, "history_date" in refusal.err) == (2, True)
+    assert (refusal.code, "event_date" in refusal.err) == (2, True)
 
 
 def test_a_natural_key_is_preferred_and_every_unique_index_is_named(site):
@@ -115,8 +116,9 @@ def test_children_are_the_tables_whose_rows_are_as_old_as_their_parents(site):
     create(site, devices=("id int PRIMARY KEY, o int REFERENCES orders ON DELETE SET NULL", "n, n"))
     datasets, report = draft(site)
     assert values_of(datasets, "parent") == {"payments": None, "receipts": "payments"}
-    entry = yaml.safe_load(re.search("`(devices: .*?)`", report)[1])
-    assert entry == {"devices": {"parent": "orders", "table": "public.devices", "key": ["id"]}}
+    assert "`--child public.devices`" in report
+    datasets, _ = draft(site, "--child", "public.devices")
+    assert datasets["devices"] == {"parent": "orders", "table": "public.devices", "key": ["id"]}
 
 
 @pytest.mark.slow

@@ -37,7 +37,8 @@ def test_the_age_counts_from_today_and_the_output_is_short(site):
     ran = site.ok("init", "orders", *OLDER)
 
     draft = read_draft(site)
-    assert (draft["defaults"], draft["history"]["warm_to_cold"]) == (0.9, "90d")
+    assert list(draft) == ["history", "prices", "datasets"]
+    assert draft["history"] == {"warm_to_cold": "90d", "retention": "never"}
     assert draft["datasets"]["orders"]["unit"] == "7d"
     [(count,)] = site.sql("SELECT count(*) FROM orders WHERE created_at < '2026-03-12Z'")
     assert f"created_at < 2026-03-12 {count}" in " ".join(ran.out.split())
@@ -47,18 +48,16 @@ def test_the_age_counts_from_today_and_the_output_is_short(site):
     assert "subject" in (site.directory / "policies.yaml").read_text()
 
 
-def test_the_released_form_counts_from_the_newest_row_and_says_how_to_switch(site):
-    ran = site.ok("init", "orders", "--after", "90d", "--at", NOW)
+def test_the_default_age_is_a_year_from_today(site):
+    ran = site.ok("init", "orders", "--at", NOW)
 
-    assert "defaults" not in read_draft(site)
-    assert read_draft(site)["datasets"]["orders"]["unit"] == "1mo"
-    assert "created_at < 2026-01-01" in ran.out
-    assert "--older-than 90d" in ran.err
+    assert read_draft(site)["history"]["warm_to_cold"] == "1y"
+    assert "created_at < 2025-06-01" in ran.out
 
 
 def test_a_slip_leaves_no_file(site):
     site.sql("CREATE TABLE timeless (id int PRIMARY KEY)")
-    for words, code in (("order", 2), ("orders --after 1y", 2), ("timeless", 3), ("--min-mb 100", 3)):
+    for words, code in (("order", 2), ("timeless", 3), ("--min-mb 100", 3)):
         assert site.tiering("init", *words.split(), *OLDER).code == code, words
         assert not (site.directory / "policies.yaml").exists(), words
     assert site.tiering("init", "timeless", *OLDER, "--json").json["file"] is None
@@ -84,8 +83,6 @@ def test_the_printed_rows_move_with_empty_children(site):
     for number in range(15):
         site.sql(f"""CREATE TABLE c{number} (id int PRIMARY KEY, at date, order_id int NOT NULL REFERENCES orders);
                      CREATE INDEX ON c{number} (order_id)""")
-    site.ok("init", "orders", "--out", "old.yaml")
-    assert not yaml.safe_load((site.directory / "old.yaml").read_text())["datasets"]
 
     ran = site.ok("init", "orders", *OLDER)
     assert len(read_draft(site)["datasets"]) == 17
@@ -227,10 +224,19 @@ def test_a_dataset_with_moved_rows_is_neither_dropped_nor_redefined(site):
     assert site.count("audit_log") == 61
 
 
-def test_a_table_ages_by_the_calendar_in_a_policy_of_a_released_form(site):
+def test_an_added_table_keeps_the_age_rule_of_its_class_and_a_new_class_ages_by_the_calendar(site):
     site.sql("CREATE TABLE a (id int PRIMARY KEY, at date); CREATE TABLE b (LIKE a INCLUDING ALL)")
-    site.ok("init", "orders", "--after", "90d")
+    file = site.directory / "policies.yaml"
+    site.ok("init", "orders", *OLDER)
+    file.write_text(f"age_from: newest_row\n{file.read_text()}")
     follow(site, refusal_of(site, "init", "a"), "--add-to")
     site.ok("init", "b", *OLDER)
-    datasets = load_policies(site.directory / "policies.yaml").datasets
-    assert [dataset.name for dataset in datasets if dataset.ages_by_calendar] == ["b"]
+    assert [dataset.name for dataset in load_policies(file).datasets if dataset.ages_by_calendar] == ["b"]
+
+
+def test_a_new_class_chooses_the_calendar_if_the_policy_chooses_nothing(site):
+    site.sql("CREATE TABLE a (id int PRIMARY KEY, at date)")
+    site.ok("init", "orders", *OLDER)
+    site.ok("init", "a", "--older-than", "13d")
+    policies = load_policies(site.directory / "policies.yaml")
+    assert [policies.dataset(name).age_from for name in ("orders", "a")] == [None, "calendar"]

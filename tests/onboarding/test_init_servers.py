@@ -67,7 +67,6 @@ def test_a_table_needs_no_mongodb(site, silent_server):
     with pytest.raises(BlockingIOError):
         silent_server.accept()
     silent_server.close()
-    site.ok("init", "orders", "--force")
     assert site.tiering("init", "clicks", *OLDER, "--force").code == 1
 
 

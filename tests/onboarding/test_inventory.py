@@ -87,7 +87,8 @@ PARTITIONED_TABLE = {
 
 
 def inspect_tables(site, *names):
-    ran = site.ok("init", *names, "--out", "draft.yaml", "--force", "--json", "--at", NOW)
+    ran = site.tiering("init", *names, "--out", "draft.yaml", "--force", "--json", "--at", NOW)
+    assert ran.code == (0 if all(source["is_ready"] for source in ran.json["sources"]) else 3), ran
     return {source["name"].split(".")[1]: source for source in ran.json["sources"]}
 
 

@@ -97,7 +97,7 @@ def test_a_ttl_index_on_the_time_becomes_the_retention(site):
     for name, days, options in (("long", 1095, {}), ("short", 30, {}), ("partial", 1095, only_trials)):
         site.database[name].insert_one({"at": future})
         site.database[name].create_index("at", expireAfterSeconds=days * DAY_SECONDS, **options)
-    site.inspect("long", "short", "partial", "--time-column", "at")
+    site.inspect("long", "short", "partial", "--time-column", "at", "--acknowledge", "ttl:at_1")
     overrides = {name: entry.get("overrides") for name, entry in read_draft(site).items()}
     assert overrides == {"long": {"retention": "1095d"}, "partial": None}
 

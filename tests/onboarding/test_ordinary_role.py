@@ -58,7 +58,7 @@ def test_a_missing_privilege_costs_no_part_of_a_partition(fresh_settings, tmp_pa
     admin.own(f"""ALTER FUNCTION pass OWNER TO current_user; REVOKE ALL ON FUNCTION pass FROM PUBLIC;
                   REVOKE CREATE ON SCHEMA "Shop" FROM {owner}; REVOKE REFERENCES ON pages FROM {owner};
                   CREATE TABLE others PARTITION OF t DEFAULT; ALTER TABLE others OWNER TO {owner}""")
-    [source] = mover.ok("init", "Shop.t", "--out", "draft.yaml", "--json", "--at", NOW).json["sources"]
+    [source] = mover.tiering("init", "Shop.t", "--out", "draft.yaml", "--json", "--at", NOW).json["sources"]
     assert not source["is_ready"]
     mover.ok("install")
     grants = set(re.findall("`(GRANT .*?)`", mover.run("t").err))

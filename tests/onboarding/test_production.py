@@ -54,9 +54,6 @@ def test_backups_are_added_once_and_install_sets_them_up_only_before_the_first(p
     assert project.policy.read_text() == drafted
     assert json.loads(project.tiering("policies", "lint", "--json").stdout)["findings"] == []
 
-    project.tiering("install", code=None)
-    assert "BACKUP_KEY" not in (project.directory / ".env").read_text(), "a policy without the new defaults"
-    project.policy.write_text(f"{drafted}defaults: 0.9\n")
     assert "Saved a new TIERING_BACKUP_KEY" in project.tiering("install").stderr
     project.tiering("backup", "lake")
 
@@ -68,7 +65,7 @@ def test_backups_are_added_once_and_install_sets_them_up_only_before_the_first(p
 
 @pytest.mark.slow
 def test_the_grants_are_enough_for_a_role_that_only_owns_its_tables(project):
-    project.write_policy(more="defaults: 0.9\n")
+    project.write_policy()
     project.policy.write_text(project.policy.read_text().replace("unit: 1mo", "unit: 1mo, cold_rows: read"))
     project.tiering("init", "--backups")
     role = '"Shop\'s owner"'

@@ -141,7 +141,7 @@ def test_existing_datasets_keep_their_names_and_families(site):
     site.sql("ALTER TABLE b.items ADD created_at timestamptz")
     rest = "class: logs, time_column: created_at, key: [id], unit: 1mo"
     file.write_text(f"{CLASS}datasets:\n  c_orders: {{table: a.orders, {rest}}}\n  lines: {{table: b.items, {rest}}}\n")
-    for words in ("", "orders --after 1y", "orders --force", "orders --class nothing"):
+    for words in ("", "orders --force", "orders --class nothing"):
         assert site.tiering("init", "--add-to", POLICY, *words.split()).code == 2, words
     ran = site.tiering("init", "orders", "items", "--add-to", POLICY, "--json")
     assert ran.code == 3

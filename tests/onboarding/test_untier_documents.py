@@ -16,7 +16,8 @@ POLICY = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  views: {class: web, collection: pageViews, time_column: at, key: [_id], unit: 1mo}
+  views: {class: web, collection: pageViews, time_column: at, key: [_id], unit: 1mo, late: replace,
+    acknowledge: ["unique:token_1"]}
 """
 
 

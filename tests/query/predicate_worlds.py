@@ -47,7 +47,7 @@ class Source(Protocol):
     columns: tuple[Column, ...]
     label: str
     anchor: Any
-    """A current row, because ages are measured against the newest row."""
+    """A current row, which stays hot."""
 
     def insert(self, times: Sequence[datetime], corrections: Sequence[Any] = ()) -> list[Any]:
         """Insert new rows at these times and new versions of `corrections`, and return them."""

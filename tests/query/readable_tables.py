@@ -9,8 +9,9 @@ import pyarrow as pa
 
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import load_policies
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query import QueryOptions, run_query
 from tiering.query.postgres.results import convert_result
 from tiering.stores.opening import open_stores
@@ -118,7 +119,7 @@ def open_site(settings, directory, setup, tables):
                 table.create(cursor)
         site.ok("install")
         for transition in ("hot-to-warm", "warm-to-cold"):
-            site.ok("run", transition, "--at", NOW)
+            site.ok("run", shown_name(transition), "--at", NOW)
         units = site.sql("SELECT dataset, tier, row_count FROM tiering.unit WHERE row_count > 0")
         assert sorted(units) == sorted((table.dataset, tier, 2) for table in tables for tier in ("warm", "cold"))
         for table in tables:

@@ -1,4 +1,4 @@
-"""The engine `duckdb` beside an untiered twin: it gives PostgreSQL's answer, a warning, or an error with a remedy."""
+"""The engines beside an untiered twin: `auto` gives PostgreSQL's answer, and `duckdb` gives DuckDB's."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import pytest
 
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation, is_same_value
 from tiering.context import load_policies
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query import QueryOptions, run_query
 from tiering.query.plan.syntax import BadQuery
-from tiering.query.stores.duck import IS_VERSION_1
 from tiering.stores.opening import open_stores
 
 pytestmark = pytest.mark.slow
@@ -32,28 +31,8 @@ def run(site, statement, engine=QueryEngine.DUCKDB, **options):
     return list(zip(*(column.to_pylist() for column in result.columns), strict=True)), warnings
 
 
-def compare(site, queries):
-    """Return the comparison with the twin, and the names of the queries that have a warning."""
-    warned_statements = set()
-
-    def read(statement):
-        rows, warnings = run(site, statement)
-        assert all("--engine " in warning for warning in warnings)
-        warned_statements.update([statement] if warnings else [])
-        return rows
-
-    comparison = site.compare(queries, read)
-    warned = {name for name, statement in queries.items() if statement in warned_statements}
-    print(len(comparison.equal), "equal; different:", list(comparison.different), "warned:", sorted(warned))
-    return comparison, warned
-
-
-def test_tpch_is_answered_as_by_postgresql(site):
-    comparison, warned = compare(site, TPCH.queries())
-    assert len(comparison.equal) == 22
-    with_quotients = {"q1", "q8", "q14", "q17", "q22"}
-    with_years = {"q7", "q9"}
-    assert warned == with_quotients | with_years
+def test_duckdb_answers_tpch_as_postgresql_does(site):
+    assert len(site.compare(TPCH.queries(), lambda statement: run(site, statement)[0]).equal) == 22
 
 
 def test_auto_answers_every_report_as_postgresql_does(site):
@@ -64,25 +43,6 @@ def test_auto_answers_every_report_as_postgresql_does(site):
 
     queries = DASHBOARD.queries() | TPCH.queries()
     assert len(site.compare(queries, read).equal) == len(queries)
-
-
-def test_every_difference_has_a_warning(site):
-    queries = DASHBOARD.queries()
-    comparison, warned = compare(site, queries)
-    refused_by_version_1 = {"json_filter", "gap_fill"} if IS_VERSION_1 else set()
-    assert set(comparison.failed) == {"month_label", "date_bin", "json_contains", "group_by_key", *refused_by_version_1}
-    assert all("--engine postgres" in error for error in comparison.failed.values())
-    dialect_names = {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
-    assert warned >= {*dialect_names, "top_amounts"}
-    assert len(set(comparison.equal) - warned) >= 8, "plain statements have no warning"
-    assert set(comparison.different) <= warned
-    with_explicit_order = {
-        "top_amounts": queries["top_amounts"].replace("DESC", "DESC NULLS FIRST"),
-        "by_city": queries["by_city"].replace("ORDER BY 1", 'ORDER BY city COLLATE "C"'),
-    }
-    assert len(compare(site, with_explicit_order)[0].equal) == 2
-    unpadded = queries["rollup"].replace("country", "country::text")
-    assert run(site, queries["rollup"])[0] == site.twin(unpadded)
 
 
 def count(condition):
@@ -115,29 +75,17 @@ DIFFERENCES = (  # the expression, and how to get PostgreSQL's result from DuckD
 
 
 @pytest.mark.parametrize(("expression", "remedy"), DIFFERENCES, ids=range(len(DIFFERENCES)))
-def test_a_difference_has_a_warning_and_auto_removes_it(site, expression, remedy):
+def test_auto_removes_a_difference(site, expression, remedy):
     statement = f"SELECT {expression} FROM events"
     expected = site.twin(statement)
     rows, warnings = run(site, statement)
     assert not is_same_value(rows, expected)
-    assert any("--engine " in warning for warning in warnings)
     rows, warnings = run(site, statement, QueryEngine.AUTO)
     assert (is_same_value(rows, expected), warnings) == (True, []), (rows, expected)
     if remedy:
         assert is_same_value(run(site, f"SELECT {remedy} FROM events")[0], expected)
 
 
-def test_division_by_zero_has_a_warning(site):
-    for expression in ("latency / qty", "id % qty", count("latency / qty > 1")):
-        (warning,) = run(site, f"SELECT {expression} FROM events")[1]
-        assert "is not known to give PostgreSQL's result" in warning
-
-
-UNLISTED = (
-    "SELECT min(country), max(country)::text FROM events",
-    "SELECT upper(path), lower(city), latency / id, round(amount / 3, 1) FROM events WHERE id = 5",
-    "SELECT max(kind) FROM events",
-)
 SAME = (
     "SELECT count(*), (SELECT count(*) FROM public.events) FROM events WHERE id = 5",
     "SELECT public.users.plan, max(e.qty) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",
@@ -151,11 +99,11 @@ SAME = (
 )
 
 
-@pytest.mark.parametrize("statement", [*UNLISTED, *SAME], ids=range(len(UNLISTED) + len(SAME)))
-def test_an_ordinary_statement_has_the_same_answer_and_a_warning_only_if_it_is_unlisted(site, statement):
+@pytest.mark.parametrize("statement", SAME, ids=range(len(SAME)))
+def test_an_ordinary_statement_has_the_same_answer_in_duckdb(site, statement):
     rows, warnings = run(site, statement)
     assert is_same_value(sorted(rows), sorted(site.twin(statement)))
-    assert len(warnings) == (statement in UNLISTED)
+    assert not warnings
 
 
 @pytest.mark.parametrize("name", ["temp.events", "temp.main.events", "query_table('events')"])
@@ -175,7 +123,7 @@ def test_refused_sql_has_a_hint_that_works(site):
             "time_bucket(interval '7 days', min(created_at), timestamptz '2026-01-05')",
         ),
     ):
-        if hint in ("parentheses", "seconds") and not IS_VERSION_1:  # DuckDB 2 reads these as PostgreSQL does
+        if hint in ("parentheses", "seconds"):  # DuckDB reads these as PostgreSQL does
             remedy = expression
         else:
             with pytest.raises(BadQuery) as refused:

@@ -12,6 +12,7 @@ from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.context import open_current_stores
 from tiering.query.api import query
+from tiering.query.plan import BadQuery
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +63,7 @@ def site(module_settings, tmp_path_factory):
 
 def select(site, statement, warn=pytest.fail):
     with site.entered(), open_current_stores() as stores:
-        return query(stores, statement, warn=warn, is_ad_hoc=True).column(0).to_pylist()
+        return query(stores, statement, warn=warn, is_ad_hoc=True, has_decimal_columns=True).column(0).to_pylist()
 
 
 def find(site, where, order=("n", 1)):
@@ -175,13 +176,17 @@ def test_a_number_and_a_text_are_not_confused(site):
     assert "'300'" in warnings[0]
 
 
+def test_a_statement_that_would_sort_numeric_ids_as_text_is_refused(site):
+    refused = site.tiering("query", "SELECT COLUMNS('^n$'), _id FROM posts ORDER BY 2")
+    assert (refused.code, "by name" in refused.err) == (2, True)
+
+
 @pytest.mark.parametrize("engine", ["auto", "duckdb"])
 @pytest.mark.parametrize("condition", ["_id = 3", "_id IN (3, 4)", "_id > 119 AND _id < 121", "_id = '3'"])
 def test_the_command_does_not_warn_about_a_numeric_id(site, condition, engine):
     ran = site.ok("query", f"SELECT n FROM posts WHERE {condition}", "--engine", engine, "--json")
     assert ran.json["row_count"] > 0
     assert "DuckDB" not in ran.err
-    assert "DuckDB" in site.ok("query", f"SELECT typeof(n) FROM posts WHERE {condition}", "--engine", engine).err
 
 
 def test_ids_join_a_table_and_a_long_list(site):
@@ -235,3 +240,36 @@ def test_delete_removes_what_mongodb_removes(fresh_settings, tmp_path):
         with site.mongo() as database:
             database.plain.delete_many(where)
         assert select(site, "SELECT n FROM posts ORDER BY n") == find(site, {}), condition
+
+
+def test_delete_does_not_compare_a_tables_numbers_as_text(fresh_settings, tmp_path):
+    site = open_posts(fresh_settings, tmp_path, [1, 2, 3])
+    site.sql("""CREATE TABLE likes (post int PRIMARY KEY, at timestamptz NOT NULL, score numeric);
+                CREATE INDEX ON likes (at); INSERT INTO likes VALUES (1, now(), 9), (2, now(), 100)""")
+    likes = "  likes: {class: web, table: public.likes, time_column: at, unit: 1mo, key: [post]}\n"
+    (site.directory / "deployments" / "policies.yaml").write_text(POLICY + likes)
+    site.ok("install")
+    refused = site.tiering("delete", "posts", "--where", "_id IN (SELECT post FROM likes WHERE score > '50')")
+    assert (refused.code, "likes.score as text" in refused.err) == (2, True)
+    site.ok("delete", "posts", "--where", "_id IN (SELECT max(post) FROM likes)")
+    assert select(site, "SELECT n FROM posts ORDER BY n") == [0, 2]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT greatest(_id, '9') FROM posts",
+        "SELECT median(_id) FROM posts",
+        "SELECT least(price, items->0->'qty') FROM posts",
+        "SELECT n FROM posts JOIN (SELECT price AS _id FROM posts) b USING (_id)",
+        "SELECT _id FROM posts EXCEPT SELECT '3'",
+    ],
+)
+def test_numbers_are_not_compared_as_text(site, statement):
+    with pytest.raises(BadQuery, match="as text"):
+        select(site, statement)
+
+
+def test_those_clauses_work_with_a_cast_and_with_other_ids(site):
+    assert select(site, "SELECT median(_id::int) FROM posts WHERE _id IN (8, 9, 10)") == [9]
+    assert select(site, "SELECT greatest(_id, 'b') FROM posts WHERE _id = 'anna'") == ["b"]

@@ -1,6 +1,8 @@
 """MongoDB evaluates a query's conditions and projection, which changes the cost and never the answer."""
 
 import math
+import re
+from contextlib import suppress
 from datetime import timedelta
 from random import Random
 from uuid import UUID
@@ -13,6 +15,7 @@ from tests.query.profiling import profiled
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.context import open_current_stores
+from tiering.query import UncomparableValues
 from tiering.query.api import query
 
 pytestmark = pytest.mark.slow
@@ -57,6 +60,7 @@ CONDITIONS = [
     "_id IN ({})".format(", ".join(f"""'{{"$numberInt": "{number}"}}'""" for number in range(100))),
     """_id IN ('{"$gt": ""}', '{', '{"$undefined": true}')""",
 ]
+ANY_TYPE = "(_exact IS NULL OR true)"
 SPANS = ["true", "true", f"ts < '{days_ago(100)}'", f"ts < '{days_ago(500)}'", f"ts > '{days_ago(300)}'"]
 
 
@@ -86,9 +90,10 @@ def draw_post(random, number, at, spell=int):
 
 
 @pytest.mark.parametrize(
-    ("options", "padding"), [({}, 0), ({"collation": {"locale": "en", "strength": 2}}, 900)], ids=["scans", "lookups"]
+    ("options", "padding"), [({"collation": {"locale": "en", "strength": 2}}, 0), ({}, 900)], ids=["scans", "lookups"]
 )
 def test_the_answer_equals_that_without_pushdown(site, options, padding):
+    set_late(site, "replace")
     random = Random(choose_seed())
     posts = site.database.create_collection("posts", **options)
     posts.insert_many(draw_post(random, number, TIMES[number % 3]) for number in range(240))
@@ -100,13 +105,22 @@ def test_the_answer_equals_that_without_pushdown(site, options, padding):
     for number in random.sample([number for number in range(240) if number % 3 < 2], 70):
         posts.insert_one(draw_post(random, number, random.choice([*TIMES, NOW, None]), random.choice([int, float])))
 
+    def collated(where):
+        return re.sub(r"\b(author|city) =", r"\1 COLLATE C =", where) if options else where
+
     with site.entered(), open_current_stores() as stores:
         for condition in CONDITIONS if padding else random.sample(CONDITIONS, 10):
             where = f"{condition} AND {random.choice(SPANS)} AND {random.choice(CONDITIONS + ['true'] * 99)}"
             columns = random.choice(["_id", "_id, city, views", "_id, _exact"])
-            pushed = query(stores, f"SELECT {columns} FROM posts WHERE {where} ORDER BY 1")
-            plain = f"SELECT {columns} FROM posts WHERE coalesce({where}, _raw IS NULL) ORDER BY 1"
-            assert pushed.to_pylist() == query(stores, plain).to_pylist(), where
+            select = f"SELECT {columns} FROM posts WHERE {{}} ORDER BY 1".format
+            plain = query(stores, select(f"coalesce({collated(where)}, _raw IS NULL) AND {ANY_TYPE}")).to_pylist()
+            assert query(stores, select(f"{collated(where)} AND {ANY_TYPE}")).to_pylist() == plain, where
+            with suppress(UncomparableValues):
+                assert query(stores, select(where)).to_pylist() == plain, where
+
+
+def set_late(site, late):
+    (site.directory / "deployments" / "policies.yaml").write_text(f"{POLICY}    late: {late}\n")
 
 
 def fill_posts(site, count):
@@ -134,14 +148,16 @@ def test_small_operations_examine_few_hot_documents(site, count):
 
 
 def test_conflicts_and_mistyped_values_are_noticed_though_they_fail_the_condition(site):
+    set_late(site, "accept")
     fill_posts(site, 300)
     posts = site.database.posts
     posts.insert_one({"ts": NOW, "author": 7})
-    assert "cannot hold" in site.ok("query", "SELECT _id FROM posts WHERE author = '7'").err
+    assert "cannot hold" in site.tiering("query", "SELECT _id FROM posts WHERE author = '7'").err
+    posts.delete_one({"author": 7})
     for number, at, where in ((99, NOW, "author = 'a9'"), (199, NOW, "views = 1"), (199, None, "views = 2")):
         posts.insert_one({"_id": object_id(number), "ts": at, "views": 1})
-        assert "tiering conflicts" in site.ok("query", f"SELECT _id FROM posts WHERE {where}").err
-        assert "Nothing was deleted" in site.tiering("delete", "posts", "--where", "views = 3").err
+        assert "tiering conflicts" in site.tiering("query", f"SELECT _id FROM posts WHERE {where}").err
+        assert "tiering conflicts" in site.tiering("delete", "posts", "--where", "views = 3").err
         posts.delete_one({"_id": object_id(number)})
 
 

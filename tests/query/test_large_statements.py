@@ -20,7 +20,7 @@ from tiering.query.parsing import (
     parse_select,
 )
 from tiering.query.plan.syntax import BadQuery
-from tiering.query.stores.duck import IS_VERSION_1, duckdb_connection
+from tiering.query.stores.duck import duckdb_connection
 
 LITERALS = {
     "id": str,
@@ -29,7 +29,7 @@ LITERALS = {
     "at": lambda number: f"timestamptz '{BEGIN + timedelta(days=number)}'",
     "price": "{}.50".format,
     "amount": "{}.5".format,
-    "mac": "'AA0000{:06X}'".format,
+    "mac": lambda number: f"'aa:00:00:00:{number // 256:02x}:{number % 256:02x}'",
 }
 
 
@@ -45,7 +45,7 @@ def site(module_settings, tmp_path_factory):
 
 def assert_same(site, statement):
     with site.entered(), open_current_stores() as stores:
-        result = query(stores, statement.replace("twin", "t"), is_ad_hoc=True)
+        result = query(stores, statement.replace("twin", "t"), is_ad_hoc=True, has_decimal_columns=True)
     assert result[0][0].as_py() == site.sql(statement)[0][0] > 0
 
 
@@ -58,26 +58,22 @@ def test_long_list_needs_no_statement_per_value(site, column):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("column", "depth"), [("id", DEPTH_MAX), ("amount", 200 if IS_VERSION_1 else REWRITTEN_DEPTH_MAX)]
-)
-def test_deep_expression_takes_linear_work(site, column, depth):
+def test_deep_expression_takes_linear_work(site):
     def count_calls(terms):
-        statement = f"SELECT sum({' + '.join([column] * terms)}) FROM twin WHERE id < {' + '.join(['id'] * terms)}"
+        statement = f"SELECT sum({' + '.join(['id'] * terms)}) FROM twin WHERE id < {' + '.join(['id'] * terms)}"
         return calls(partial(assert_same, site, statement))
 
     limit = sys.getrecursionlimit()
-    assert count_calls(depth - 2) < 5 * count_calls(depth // 4)
+    assert count_calls(DEPTH_MAX - 2) < 5 * count_calls(DEPTH_MAX // 4)
     assert sys.getrecursionlimit() == limit
 
 
 @pytest.mark.slow
 def test_a_deep_statement_that_must_be_rewritten_is_answered_or_refused_with_a_remedy(site):
-    terms = " + ".join(["amount"] * 100)
-    assert_same(site, f"SELECT sum(({terms}) + ({terms})) FROM twin")
-    if not IS_VERSION_1:
-        with pytest.raises(BadQuery, match=f"the limit is {REWRITTEN_DEPTH_MAX} levels.*Group the terms"):
-            assert_same(site, f"SELECT sum({terms} + {terms}) FROM twin")
+    terms = " + ".join(["id"] * 100)  # the table's name has a schema, which is rewritten
+    assert_same(site, f"SELECT sum(({terms}) + ({terms})) FROM public.twin")
+    with pytest.raises(BadQuery, match=f"the limit is {REWRITTEN_DEPTH_MAX} levels.*Group the terms"):
+        assert_same(site, f"SELECT sum({terms} + {terms}) FROM public.twin")
 
 
 @pytest.mark.parametrize(
@@ -94,7 +90,7 @@ def test_a_deep_statement_that_must_be_rewritten_is_answered_or_refused_with_a_r
 )
 def test_statement_past_a_limit_is_refused(term, count, limit):
     with (
-        duckdb_connection(None) as engine,
+        duckdb_connection() as engine,
         pytest.raises(BadQuery, match=f"the limit is {limit:,}"),
         parse_select(engine, f"SELECT {term * count}1"),
     ):

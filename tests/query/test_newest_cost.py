@@ -33,7 +33,7 @@ def site(module_settings, tmp_path_factory):
     (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
     site.sql(TABLES)
     site.ok("install")
-    site.move("ticks", "hot-to-warm", "warm-to-cold")
+    site.move("ticks", "hot-to-warm", "warm-to-cold", at="2024-03-16T22:00Z")
     assert site.sql("SELECT tier, count(*) FROM tiering.unit GROUP BY 1 ORDER BY 1") == [("cold", 8), ("warm", 6)]
     return site
 

@@ -26,7 +26,7 @@ def test_the_lake_is_streamed_past_newer_versions(tmp_path):
     days = [NOW + timedelta(days=day) for day in range(9)]
     rows = [{"_id": name, time.name: at} for name in ids for at in (*days, None)]
     ranges = [(rng.sample(ids, 3), *sorted(rng.sample(days, 2))) for _ in range(5)]
-    with duckdb_connection(None) as engine:
+    with duckdb_connection() as engine:
         engine.register("cold", pa.Table.from_pylist(rows))
         engine.execute(f"COPY cold TO '{file}' (FIELD_IDS {{_id: {key.field_id}, {time.name}: {time.field_id}}})")
         for place in ("late", "hot", "sealed", "warm"):
@@ -53,7 +53,7 @@ def test_the_search_for_hidden_versions_does_not_hold_the_lakes_ids(tmp_path):
     scan = DocumentScan(dataset, (key, time), (), wants_exact=False)
     rows = f"SELECT lpad(range::VARCHAR, 24, '0') AS _id, to_timestamp(range) AS {time.name} FROM range"
     field_ids = f"{{_id: {key.field_id}, {time.name}: {time.field_id}}}"
-    with duckdb_connection(None, threads=1) as engine:
+    with duckdb_connection(threads=1) as engine:
         engine.execute(f"COPY ({rows}(1_000_000)) TO '{file}' (FIELD_IDS {field_ids})")
         for place in ("late", "sealed", "warm"):
             fill_table(engine, scan, place, (), print)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Sequence
-from contextlib import closing
 from typing import Any
 
 import pyarrow as pa
@@ -25,7 +24,7 @@ from tests.query.predicate_rows import EXACT_TEXTS, literals
 from tests.query.predicate_worlds import Expected, Source, Verdicts, choose_places, move, open_source, spread
 from tests.query.predicates import Predicate, canonical, draw, lake_sql, truth_of
 from tests.query.predicates_iceberg import NotExpressible, translate
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_rows
 from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW
@@ -95,14 +94,14 @@ def by_query(source: Source, predicates: Sequence[Predicate], expected: Expected
     label = f'CAST("{source.label}" AS text)'
     untyped = [column.name for column in source.columns if column.kind is Kind.EXACT_TEXT]
     expressions = ", ".join(f"{lake_sql(one, untyped)} AS p{number}" for number, one in enumerate(predicates))
-    compare(
-        "query", predicates, rows_of(query(source.stores, f"SELECT {label}, {expressions} FROM {name}")), expected.whole
-    )
+    # A statement that meets a value that its column cannot hold must test `_exact`.
+    verdicts = query(source.stores, f"SELECT {label}, {expressions}, {EXACT_COLUMN} IS NULL AS fits FROM {name}")
+    compare("query", predicates, rows_of(verdicts.drop_columns("fits")), expected.whole)
     whole = query(source.stores, f"SELECT {label} AS name, *, {EXACT_COLUMN} AS exact FROM {name}")
     alone = query(source.stores, f"SELECT {label} AS name, {EXACT_COLUMN} AS exact FROM {name}")
     assert sorted(rows_of(alone), key=str) == sorted(rows_of(whole.select(["name", "exact"])), key=str)
     for number, predicate in enumerate(predicates[: ALONE.get(name, ALONE_ELSE)]):
-        statement = f"SELECT {label} AS name FROM {name} WHERE {lake_sql(predicate, untyped)}"
+        statement = f"SELECT {label} AS name, {EXACT_COLUMN} IS NULL FROM {name} WHERE {lake_sql(predicate, untyped)}"
         compare_names(
             "query WHERE", predicate, query(source.stores, statement)["name"].to_pylist(), expected.whole, number
         )
@@ -118,12 +117,11 @@ def by_duckdb(source: Source, predicates: Sequence[Predicate], expected: Expecte
         f"SELECT {number} AS number, {label} AS name FROM {scan} WHERE {lake_sql(predicate)}"
         for number, predicate in enumerate(pruned)
     )
-    with closing(iceberg_reader(source.stores.objects)) as engine:
-        found = engine.execute(f"SELECT {label}, {expressions} FROM {scan}").fetchall()
-        compare("DuckDB", predicates, found, expected.lake)
-        answers: dict[int, list[str]] = {}
-        for number, name in engine.execute(" UNION ALL ".join(each)).fetchall():
-            answers.setdefault(number, []).append(name)
+    found = read_iceberg_rows(source.stores.objects, f"SELECT {label}, {expressions} FROM {scan}")
+    compare("DuckDB", predicates, found, expected.lake)
+    answers: dict[int, list[str]] = {}
+    for number, name in read_iceberg_rows(source.stores.objects, " UNION ALL ".join(each)):
+        answers.setdefault(number, []).append(name)
     for number, predicate in enumerate(pruned):
         compare_names("DuckDB WHERE", predicate, answers.get(number, []), expected.lake, number)
 

@@ -10,6 +10,7 @@ from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering.lifecycle import install
 from tiering.model import Transition
 from tiering.query.api import query
+from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import execute, fetch
 
 AGGREGATED = (
@@ -82,7 +83,5 @@ def test_answers_are_those_of_a_plain_table_in_every_tier_and_with_late_rows(wor
 
 def test_a_nan_is_reported_and_not_summed(world):
     ask(world, f"UPDATE hot.market_bars SET open = 'NaN' WHERE symbol = 'S1' AND ts = '{days_ago(1)}' RETURNING 1")
-    warnings = []
-    result, _ = run(world, "SELECT sum(open) AS total FROM market_bars", warnings.append)
-    assert [(result["total"][0].as_py(),)] == ask(world, "SELECT sum(open) FROM hot.market_bars WHERE open <> 'NaN'")
-    assert len(warnings) == 1
+    with pytest.raises(BadQuery, match="open has 1 value"):
+        run(world, "SELECT sum(open) AS total FROM market_bars")

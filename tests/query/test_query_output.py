@@ -18,6 +18,7 @@ from tests.support.difficult import TEXTS
 from tests.support.setups.few_datasets import FewDatasets
 
 ACME = "SELECT 'ACME' AS symbol, 10.5 AS close"
+DUCKDB = ("query", "--engine", "duckdb")
 FORMULAS = ["=1+1", "+86 10", "-2+3", "@SUM(A1)", "\t=1", "\r=1", "  =1", "\uff1d1"]
 HARMLESS = ["a=1", "-1.5", "'=1", "贵州茅台", ""]
 
@@ -33,9 +34,9 @@ def as_process(site, *words, **environment):
     return subprocess.run(command, cwd=site.directory, env=inherited | environment, capture_output=True, check=True)
 
 
-def select_texts(texts, name="text"):
+def select_texts(texts):
     listed = ", ".join(f"decode(unhex('{text.encode().hex()}'))" for text in texts)
-    return f'SELECT unnest([{listed}]) AS "{name}"'
+    return f"SELECT unnest([{listed}]) AS text"
 
 
 def cells_of(path):
@@ -57,9 +58,8 @@ def test_a_table_keeps_small_floats_seconds_and_times_without_a_zone(site):
         "tiny.csv",
         *["--set", "symbol=TINY", "--set", "market=CRYPTO", "--set", "timeframe=15s", "--set", "source=mine"],
     )
-    statement = (
-        "SELECT ts, avg(close), ts AT TIME ZONE 'Asia/Shanghai' FROM market_bars WHERE symbol='TINY' GROUP BY ts"
-    )
+    columns = "ts, avg(close)::float8, ts AT TIME ZONE 'Asia/Shanghai'"
+    statement = f"SELECT {columns} FROM market_bars WHERE symbol='TINY' GROUP BY ts"
     shown = as_process(site, "query", f"{statement} ORDER BY ts", TZ="Asia/Shanghai").stdout.decode()
     assert [" ".join(line.split()) for line in shown.splitlines()[-2:]] == [
         "2024-03-04 01:31:15Z 0.00001234 2024-03-04 09:31:15",
@@ -69,14 +69,14 @@ def test_a_table_keeps_small_floats_seconds_and_times_without_a_zone(site):
         "0.00000012::decimal(18, 8)": "0.00000012",
         "0::decimal(18, 8)": "0.00000000",
         "0.1::float": "0.1",
-        "1e300": "1e+300",
+        "1e300::float8": "1e+300",
         "interval '1 month 2 days' - interval '90.5 seconds'": "1 mon 2 days -00:01:30.5",
         "'infinity'::timestamptz": "infinity",
         "date '12000-01-02'": "12000-01-02",
         "[timestamp '2024-01-05 01:02:03', '-infinity']": '["2024-01-05T01:02:03", "-infinity"]',
     }.items():
-        assert site.ok("query", f"SELECT {expression} AS v").out.splitlines()[-1].strip() == text
-        site.ok("query", f"SELECT {expression} AS v", "--json")
+        assert site.ok(*DUCKDB, f"SELECT {expression} AS v").out.splitlines()[-1].strip() == text
+        site.ok(*DUCKDB, f"SELECT {expression} AS v", "--json")
 
 
 def test_a_file_has_the_format_that_its_name_says(site):
@@ -102,7 +102,7 @@ def test_json_files_of_any_length_are_valid(site):
     for count in (0, 20_001):
         expected = [{"n": n} for n in range(count)]
         for name in ("n.json", "n.jsonl"):
-            site.ok("query", f"SELECT range AS n FROM range({count}) ORDER BY n", "--out", name)
+            site.ok(*DUCKDB, f"SELECT range AS n FROM range({count}) ORDER BY n", "--out", name)
         assert json.loads((site.directory / "n.json").read_text()) == expected
         assert list(map(json.loads, (site.directory / "n.jsonl").read_text().splitlines())) == expected
     assert "Rename" in site.tiering("query", "SELECT 1 AS a, 2 AS a", "--out", "n.json").err
@@ -114,9 +114,8 @@ def test_csv_guards_formulas_and_says_so(site):
         """ALTER TABLE hot.technical_indicators ADD notional numeric;
            INSERT INTO hot.technical_indicators VALUES ('A', 'a', '1d', '2024-06-11Z', -1, NULL, '-Infinity')"""
     )
-    statement = (
-        f"SELECT u.*, value, notional FROM ({select_texts(FORMULAS + HARMLESS, '=name')}) u, technical_indicators"
-    )
+    texts = ", ".join(f"$${text}$$" for text in FORMULAS + HARMLESS)
+    statement = f'SELECT unnest(ARRAY[{texts}]) AS "=name", value, notional FROM technical_indicators'
     ran = site.ok("query", statement, "--out", "a.csv", "--json")
     assert ran.json["guarded_cells"] == len(FORMULAS) + 1
     assert f"{len(FORMULAS) + 1} cells" in ran.err
@@ -141,7 +140,7 @@ def test_a_workbook_keeps_every_character_and_digit(site):
     path = site.directory / "a.xlsx"
     texts = [*TEXTS.values(), *FORMULAS, "000001", "_x0041_", "a\x00\x01\r\nb", " <&> ", "\uffff"]
     texts = [text for text in texts if len(text) < 16_000]
-    site.ok("query", select_texts(texts), "--out", path)
+    site.ok(*DUCKDB, select_texts(texts), "--out", path)
     assert [cell for (cell,) in cells_of(path)[1:]] == texts
     assert b"<f>" not in zipfile.ZipFile(path).read("xl/worksheets/sheet1.xml")
 
@@ -160,12 +159,12 @@ def test_a_workbook_keeps_every_character_and_digit(site):
         "timestamptz '2024-03-04 01:31:15.000001Z'": "2024-03-04 01:31:15.000001Z",
         "interval 1 day": "1 day",
     }
-    site.ok("query", f"SELECT {', '.join([*expected] * 3)}", "--out", path)
+    site.ok(*DUCKDB, f"SELECT {', '.join([*expected] * 3)}", "--out", path)
     assert cells_of(path)[1] == [*expected.values()] * 3
 
     before = path.read_bytes()
     for statement, limit in (("FROM range(1048576)", "1,048,575"), ("SELECT repeat('😀', 16384)", "32,767")):
-        ran = site.tiering("query", statement, "--out", path)
+        ran = site.tiering(*DUCKDB, statement, "--out", path)
         assert (ran.code, limit in ran.err) == (2, True), ran.err
     assert path.read_bytes() == before
     assert not list(site.directory.glob(".a.xlsx*"))

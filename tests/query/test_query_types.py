@@ -1,4 +1,4 @@
-"""`tiering query` compares and computes as PostgreSQL does, whatever the column's type and the rows' tier."""
+"""`tiering query` computes as PostgreSQL does, whatever the column's type and the rows' tier."""
 
 import csv
 import io
@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
-from tiering.query.stores.duck import IS_VERSION_1
 
 BARS = ["--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine"]
 
+DUCKDB = ("query", "--engine", "duckdb")
 WIDE = "1234567890123456789012345678901234567890"
 
 # column → its type, and its values in the rows a to f. One more row has only NULL.
@@ -94,31 +94,6 @@ QUERIES = (
     "SELECT id FROM t WHERE 'c' = ANY (tags) OR sizes @> ARRAY[5] ORDER BY 1",
     "SELECT sum(size) FROM t, unnest(sizes) AS u (size)",
 )
-# DuckDB's syntax → PostgreSQL's
-TRANSLATED = {
-    "SELECT rating, count(*) FROM t GROUP BY ALL ORDER BY ALL": "SELECT rating, count(*) FROM t GROUP BY 1 ORDER BY 1",
-    "SELECT * EXCLUDE (a) REPLACE (n * 2 AS n) FROM (SELECT 1 AS a, lots AS n, rating FROM t) ORDER BY 2, 1": (
-        "SELECT lots * 2, rating FROM t ORDER BY 2, 1"
-    ),
-    "SELECT id, notional FROM t UNION ALL BY NAME SELECT 10.5 AS notional ORDER BY notional, id": (
-        "SELECT id, notional FROM t UNION ALL SELECT NULL, 10.5 ORDER BY 2, 1"
-    ),
-    "SELECT arg_max(id, notional), list_max(array(SELECT lots FROM t)) FROM t": "SELECT 'b', 100",
-}
-REFUSED = {
-    "SELECT sum(odd) FROM t": ("odd", "SELECT sum(odd::double) FROM t"),
-    "SELECT wide * 2 FROM t": ("wide", "SELECT wide::double * 2 FROM t"),
-    "SELECT lower(band) FROM t": ("band", "SELECT lower(band::text) FROM t"),
-    "SELECT id FROM t WHERE rating > 'superb'": ("rating", "SELECT id FROM t WHERE rating::text > 'superb'"),
-    "SELECT greatest(rating, target) FROM t": ("rating", "SELECT greatest(rating::text, target::text) FROM t"),
-    "SELECT list(rating ORDER BY rating) FROM t": ("rating", "SELECT list(rating::text ORDER BY rating) FROM t"),
-    "SELECT id FROM t WHERE host > id": ("host", "SELECT id FROM t WHERE host::text > id"),
-    "SELECT replace(email, 'a', '') FROM t": ("email", "SELECT replace(lower(email::text), 'a', '') FROM t"),
-    "SELECT max(params->'n') FROM t": ("params", "SELECT max((params->>'n')::double) FROM t"),
-}
-if not IS_VERSION_1:  # the parser of DuckDB 1.5 turns this ORDER BY into a call of list_sort
-    del REFUSED["SELECT list(rating ORDER BY rating) FROM t"]
-    TRANSLATED["SELECT unnest(list(rating ORDER BY rating)) FROM t"] = "SELECT rating FROM t ORDER BY rating"
 
 
 @pytest.fixture
@@ -129,7 +104,7 @@ def site(fresh_settings, tmp_path):
 
 
 def rows_of(site, statement):
-    return site.ok("query", statement, "--json").json["rows"]
+    return site.ok(*DUCKDB, statement, "--json").json["rows"]
 
 
 def on_dataset(statement):
@@ -163,10 +138,7 @@ def answer_of_postgresql(site, statement):
 
 def differences(site, statements):
     for statement in statements:
-        expected = [
-            [comparable(value) for value in row]
-            for row in answer_of_postgresql(site, TRANSLATED.get(statement, statement))
-        ]
+        expected = [[comparable(value) for value in row] for row in answer_of_postgresql(site, statement)]
         ran = site.tiering("query", on_dataset(statement), "--json")
         found = ran.err if ran.code else [[comparable(value) for value in row] for row in ran.json["rows"]]
         if found != expected:
@@ -187,16 +159,12 @@ def test_plain_numeric_and_enums_are_compared_by_value(site):
              ('TXT', 'a', '1d', '2024-06-11Z', 9.5, 'medium'), ('TXT', 'b', '1d', '2024-06-11Z', 100.25, 'high')"""
     )
     statement = "SELECT max(notional), min(notional), max(rating) FROM technical_indicators WHERE symbol='TXT'"
-    answer = site.ok("query", statement, "--json").json
-    [warning] = answer.pop("warnings")
-    assert "max(anyenum)" in warning
-    assert answer == {
-        "columns": ["max(notional)", "min(notional)", "max(rating)"],
-        "rows": [["100.25", "9.5", "high"]],
-        "row_count": 1,
-        "engine": "duckdb",
-        "engine_reason": "this engine was chosen",
-    }
+    assert site.ok("query", statement, "--json").json["rows"] == [["100.25", "9.5", "high"]]
+    # For DuckDB's SQL, the number is a DECIMAL, and the enum is text.
+    assert rows_of(site, statement) == [["100.25", "9.50", "medium"]]
+    site.sql("UPDATE hot.technical_indicators SET notional = 'NaN' WHERE indicator = 'a'")
+    refused = site.tiering(*DUCKDB, statement)
+    assert (refused.code, "NaN" in refused.err, "--engine auto" in refused.err) == (2, True, True)
 
 
 @pytest.mark.slow
@@ -217,21 +185,12 @@ def test_every_type_that_is_stored_as_text_gives_the_answer_of_postgresql(site):
     spread(site, "technical_indicators")
 
     statements = [form.format(c=name, k=constant) for name, constant in CONSTANTS.items() for form in OF_EVERY_TYPE]
-    assert not (found := list(differences(site, [*statements, *QUERIES, *TRANSLATED]))), "\n".join(found)
+    assert not (found := list(differences(site, [*statements, *QUERIES]))), "\n".join(found)
 
     spelled = site.sql(f"SELECT {', '.join(f'{name}::text' for name in COLUMNS)} FROM t ORDER BY t.notional, id")
-    selected = rows_of(site, on_dataset(f"SELECT {', '.join(COLUMNS)} FROM t ORDER BY notional, id"))
+    texts = ", ".join(f"{name}::text" for name in COLUMNS)
+    selected = site.ok("query", on_dataset(f"SELECT {texts} FROM t ORDER BY t.notional, id"), "--json").json["rows"]
     assert selected == [list(row) for row in spelled]
-
-    for statement, (column, remedy) in REFUSED.items():
-        ran = site.tiering("query", on_dataset(statement))
-        assert (ran.code, f"column {column} " in ran.err) == (2, True), ran.err
-        cast = ran.err.split("`")[-2].replace("'key'", "'n'")
-        assert cast in remedy, ran.err
-        site.ok("query", on_dataset(remedy))
-
-    for statement in ("SELECT DISTINCT email FROM t", "SUMMARIZE SELECT email FROM t"):
-        assert "email" in site.ok("query", on_dataset(statement), "--json").json["warnings"][0]
 
 
 @pytest.mark.slow
@@ -267,14 +226,13 @@ def test_arithmetic_on_prices_is_exact_or_refused(site):
     ):
         (found,) = rows_of(site, f"SELECT {select} FROM index_bars WHERE {where}")
         assert [tuple(map(Decimal, found))] == site.sql(f"SELECT {select} FROM plain WHERE {where}")
-    ran = site.tiering("query", "SELECT open * high * high FROM index_bars")
+    ran = site.tiering(*DUCKDB, "SELECT open * high * high FROM index_bars")
     assert (ran.code, "::double" in ran.err, "other hosts" in ran.err) == (2, True, False), ran.err
-    site.ok("query", "SELECT open::double * high * high FROM index_bars")
-    assert "3 decimal places" in site.ok("query", "SELECT close::numeric FROM index_bars").err
+    site.ok(*DUCKDB, "SELECT open::double * high * high FROM index_bars")
 
 
 @pytest.mark.slow
-def test_values_that_are_shown_as_null_cause_a_warning_from_every_tier(site):
+def test_values_that_duckdb_would_see_as_null_cause_an_error_from_every_tier(site):
     site.set_policy(("warm_to_cold: 10y", "warm_to_cold: 2y"))
     ages = (0, 400, 2000)
     for days in ages:
@@ -285,21 +243,22 @@ def test_values_that_are_shown_as_null_cause_a_warning_from_every_tier(site):
         )
     site.sql("INSERT INTO hot.index_bars VALUES ('A', 'US', '1d', 'infinity', 1, 1, 1, 'NaN', 1, 1, 'x')")
     spread(site, "financial_statements")
-    for days in ages:
-        ran = site.ok(
-            "query", f"SELECT max(report_period) FROM financial_statements WHERE symbol = 'S{days}'", "--json"
-        )
-        (warning,) = ran.json["warnings"]
-        assert "financial_statements.report_period has 1 value" in warning
-        assert warning in ran.err
-    assert "index_bars.ts has 1" in site.ok("query", "SELECT count(*) FROM index_bars WHERE ts > '2020-01-01'").err
-    assert "such as NaN" in site.ok("query", "SELECT count(close) FROM index_bars", "--out", "count.csv").err
+    refusals = {
+        f"SELECT max(report_period) FROM financial_statements WHERE symbol = 'S{days}'": "report_period has 1 value"
+        for days in ages
+    }
+    refusals["SELECT count(*) FROM index_bars WHERE ts > '2020-01-01'"] = "index_bars.ts has 1"
+    refusals["SELECT count(close) FROM index_bars"] = "such as NaN"
+    for statement, cause in refusals.items():
+        ran = site.tiering(*DUCKDB, statement, "--out", "result.csv")
+        assert (ran.code, cause in ran.err, (site.directory / "result.csv").exists()) == (2, True, False), ran.err
+        assert site.ok("query", statement, "--json").json["rows"] in ([["infinity"]], [[1]])
     for unaffected in (
         "SELECT sum(revenue) FROM financial_statements",
         "SELECT * FROM financial_statements WHERE symbol = 'FINE'",
         "SELECT report_period, _exact FROM financial_statements",
     ):
-        assert site.ok("query", unaffected).err == ""
+        assert site.ok(*DUCKDB, unaffected).err == ""
 
 
 @pytest.mark.slow
@@ -311,6 +270,6 @@ def test_an_error_in_the_sql_has_a_hint_that_fits(site):
         "SELEC 1": "DuckDB's SQL",
         "SELECT * FROM index_barz": "index_bars, ",
     }.items():
-        ran = site.tiering("query", statement, "--json")
+        ran = site.tiering(*DUCKDB, statement, "--json")
         assert (ran.code, hint in ran.json["error"]["hint"]) == (2, True), ran.err
         assert ("other hosts" in ran.err) == ("barz" in statement)

@@ -10,7 +10,7 @@ from tests.query.readable_tables import Table, connect, open_site, quote, write_
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 
 pytestmark = pytest.mark.slow
 
@@ -263,7 +263,7 @@ def test_a_table_that_could_not_be_read_is_refused(fresh_settings, tmp_path, tab
     (tmp_path / "deployments" / "policies.yaml").unlink()
     drafted = site.tiering("init", "--min-mb", 0, "--at", NOW)
     assert cause in drafted.out.partition("Cannot move yet")[2]
-    assert "0 datasets" in drafted.err
+    assert (drafted.code, "was not written" in drafted.err) == (3, True)
     write_policy(site, [table])
     refused = site.tiering("install")
     assert (refused.code != 0, cause in refused.err) == (True, True), refused

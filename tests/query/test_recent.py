@@ -94,7 +94,7 @@ def stores(module_settings, tmp_path_factory):
     (site.directory / "deployments" / "policies.yaml").write_text(POLICY)
     site.sql(f"{TABLE}; CREATE INDEX ON bars (ts); {ROWS}")
     site.ok("install")
-    site.move("bars", "hot-to-warm", "warm-to-cold")
+    site.move("bars", "hot-to-warm", "warm-to-cold", at="2024-03-07T23:59:59Z")
     assert site.sql("SELECT tier, count(*) FROM tiering.unit GROUP BY 1 ORDER BY 1") == [("cold", 3), ("warm", 1)]
     site.sql(LATE_ROWS)
     with site.entered(), open_current_stores() as opened:

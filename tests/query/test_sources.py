@@ -18,6 +18,8 @@ from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.model import Transition
+from tiering.model.choices import QueryEngine
+from tiering.query import QueryOptions, run_query
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import Postgres, execute
@@ -80,13 +82,13 @@ def test_untiered_tables_are_read_and_tierings_own_are_not(world):
            CREATE TABLE crm.part PARTITION OF hot.market_bars FOR VALUES FROM ('2040-01-01') TO ('2040-01-02')""",
     )
     stores = world.stores
-    warnings = []
     assert first_row(stores, "SELECT count(*) FROM market_bars a JOIN crm.market_bars b USING (symbol)") == [20]
     assert first_row(stores, "SELECT count(*) FROM positions, hot.user_configurations") == [0]
     assert first_row(stores, "SELECT * FROM market_data") == [7]
     odd_table = 'crm."Bob\'s ""100%"".x"'
-    assert first_row(stores, f"SELECT max(fee), max(n) FROM {odd_table}", warn=warnings.append) == [None, "10"]
-    assert ["NaN" in warning for warning in warnings] == [True]
+    assert first_row(stores, f"SELECT max(n) FROM {odd_table}", has_decimal_columns=True) == [10]
+    with pytest.raises(BadQuery, match="such as NaN"):
+        first_row(stores, f"SELECT max(fee) FROM {odd_table}")
     for source, cause in {
         "tiering.unit": "Tiering's internal schemas",
         "warm.market_bars": "Tiering's internal schemas",
@@ -101,6 +103,29 @@ def test_untiered_tables_are_read_and_tierings_own_are_not(world):
             first_row(stores, f"SELECT count(*) FROM {source}")
     with pytest.raises(BadQuery, match="not tiered"):
         query(stores, "SELECT * FROM crm.market_bars")
+
+
+def test_a_name_means_one_table_or_is_refused(world):
+    world.insert_day(days_ago(0), symbols=1, minutes=3)
+
+    def count(table, engine):
+        answer = run_query(world.stores, f"SELECT count(*) FROM {table}", engine, QueryOptions(None, pytest.fail))
+        return answer.rows[0][0].as_py()
+
+    engines = (QueryEngine.AUTO, QueryEngine.POSTGRES)
+    assert [count("market_bars", engine) for engine in engines] == [3, 3]
+    write(world, "CREATE TABLE public.market_bars AS SELECT 1 AS id")
+    for engine in engines:
+        for tables in ("market_bars", "market_bars, hot.market_bars b"):
+            with pytest.raises(BadQuery, match=r"could mean public\.market_bars.*with its schema"):
+                count(tables, engine)
+        assert (count("hot.market_bars", engine), count("public.market_bars", engine)) == (3, 1)
+
+
+@pytest.mark.slow
+def test_a_table_that_never_moves_has_its_datasets_name_and_postgresqls_meaning(world):
+    statement = "SELECT count(*) + 7 / 2 FROM positions"
+    assert run_query(world.stores, statement, QueryEngine.AUTO, QueryOptions(None, pytest.fail)).rows[0][0].as_py() == 3
 
 
 @pytest.mark.slow
@@ -143,13 +168,14 @@ def test_the_platforms_statements_run_on_the_shipped_policy(fresh_settings, tmp_
             for symbol, time, score in site.sql("TABLE twin.social_media_sentiment")
         )
     statements = Path(__file__).with_name("platform.sql").read_text().split(";")[:-1]
-    bars, sentiment, _ = (site.ok("query", "--", statement).out for statement in statements)
+    bars, sentiment = (site.ok("query", "--", statement).out for statement in statements[:2])
     print(bars, sentiment)
     assert "Pushed down: ts >=" in bars
     assert "Pushed down: publish_time >=" in sentiment
-    for statement in statements:
+    # The last statement joins a table with a collection.
+    for statement, engine in zip(statements, ("auto", "auto", "duckdb"), strict=True):
         select = statement.replace("EXPLAIN (ANALYZE, BUFFERS)", "")
-        site.ok("query", "--out", "result.parquet", "--", select)
+        site.ok("query", "--engine", engine, "--out", "result.parquet", "--", select)
         rows = sorted(tuple(row.values()) for row in parquet.read_table(tmp_path / "result.parquet").to_pylist())
         assert rows
         assert is_same_value(rows, sorted(site.sql(f"SET search_path = twin; SET TimeZone = UTC; {select}")))

@@ -16,7 +16,7 @@ VIEW = """CREATE TABLE hot (person BIGINT, _exact VARCHAR);
 
 def test_the_lake_is_not_kept_in_memory_if_no_hot_row_matches(tmp_path):
     file = tmp_path / "cold.parquet"
-    with closing(duckdb_connection(None)) as engine:
+    with closing(duckdb_connection()) as engine:
         engine.execute(WRITE.format(file=file))
         engine.execute(VIEW.format(file=file))
         engine.execute("SET temp_directory = ''; SET memory_limit = '50MB'")

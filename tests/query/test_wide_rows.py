@@ -39,7 +39,7 @@ def test_sum_has_bounded_memory(site, engine):
 @pytest.mark.slow
 def test_export_has_bounded_memory(site):
     run_in_bounded_memory(site, "query", "SELECT id, body FROM t; -- all", "--out", "rows.parquet")
-    with duckdb_connection(None) as engine:
+    with duckdb_connection() as engine:
         assert engine.execute(SUM.format(f"'{site.directory}/rows.parquet'")).fetchall() == site.expected
 
 
@@ -64,8 +64,8 @@ def test_out_of_memory_names_the_remedies(site):
 @pytest.mark.slow
 def test_export_keeps_order_and_names(site):
     statement = "SELECT range AS n, repeat('x', range % 300) AS n FROM range(300000) ORDER BY hash(range)"
-    site.ok("query", statement, "--out", "sorted.parquet")
-    with duckdb_connection(None) as engine:
+    site.ok("query", statement, "--engine", "duckdb", "--out", "sorted.parquet")
+    with duckdb_connection() as engine:
         assert pq.ParquetFile(site.directory / "sorted.parquet").read() == engine.execute(statement).to_arrow_table()
 
 
@@ -79,7 +79,7 @@ def test_longest_value_and_every_type_beside_it(fresh_settings, tmp_path):
     body = "repeat(md5(n::text), CASE WHEN n IN (1, 3) THEN 2 << 20 ELSE 1 END)"
     site = SlicedTable.create(fresh_settings, tmp_path, f"body text COMPRESSION lz4{columns}", body + values, 2)
     names = ", ".join(f"c{number}" for number in range(len(VALUES)))
-    select = f"SELECT {names}, _exact FROM t WHERE t.at = '{NOW}' AND {{}} ORDER BY id"
+    select = f"SELECT {names} FROM t WHERE t.at = '{NOW}' AND {{}} ORDER BY id"
     in_table, in_file = (site.ok("query", select.format(test), "--json").out for test in ("true", "body <> ''"))
     assert in_file == in_table
     for engine in ("duckdb", "postgres"):
@@ -92,7 +92,7 @@ def test_longest_value_and_every_type_beside_it(fresh_settings, tmp_path):
 def test_streamed_batches_are_bounded_whatever_the_order_of_widths():
     lengths = [None, *[3] * 9000, *[1_000_000] * 12, *[20_000] * 300]
     lengths += random.Random(choose_seed()).sample(lengths, 3000)
-    with duckdb_connection(None, threads=1) as engine:
+    with duckdb_connection(threads=1) as engine:
         engine.register("lengths", pa.table({"n": lengths}))
         select = "SELECT n, repeat('x', n) AS text, [n] AS list, array_value(n) AS fixed FROM lengths"
         batches = list(stream_result(engine, select))

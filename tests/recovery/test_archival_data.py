@@ -9,7 +9,7 @@ from tiering.model.recovery import Incident
 
 pytestmark = pytest.mark.slow
 
-CLICKS = "  clicks: {class: shop, collection: clicks, time_column: ts, key: [ts, _id], unit: 1mo}\n"
+CLICKS = "  clicks: {class: shop, collection: clicks, late: accept, time_column: ts, key: [ts, _id], unit: 1mo}\n"
 LAKE_POLICY = POLICY.replace("postgresql_primary, shop_api, archival_data", "archival_data")
 
 

@@ -26,12 +26,12 @@ def site(tmp_path):
 
 
 def test_an_interrupted_recovery_is_not_finished(site):
-    assert "recovery has not restored mongodb/main" in site.tiering("compose", "--finish").err
+    assert "recovery has not restored mongodb/main" in site.tiering("recover-compose", "--finish").err
     assert (site.directory / "recovery.json").exists()
 
 
 def test_an_abandoned_recovery_is_still_finished(site):
-    site.ok("compose", "--abandon")
+    site.ok("recover-compose", "--abandon")
 
     assert json.loads((site.directory / "recovery.json").read_text())["pending"] == []
 

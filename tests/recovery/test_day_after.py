@@ -214,7 +214,7 @@ def test_drills_backups_and_moves_work_after_one_recovery_and_after_two():
         site.ok("drill", "--tier", 1, "--seed", 1)
         site.ok("drill", "--tier", 2, "--seed", 1)
         assert find_defects(site, Incident.DATA_CORRUPTION) == ()
-        site.ok("verify", "--prove")
+        site.ok("backups", "verify", "--prove")
         site.ok("backups", "retention", "--apply")
         assert site.ok("backups", "--json").json["gaps"] == []
         assert site.count("news") == 9

@@ -25,7 +25,8 @@ history: {hot_to_warm: 7d, warm_to_cold: 3mo, retention: 1000y}
 sweep: {undo_window: 0h, grace: 0h}
 datasets:
   visits: {class: history, time_column: ts, key: [id, ts], unit: 1mo, subject: person, schema: visits.sql}
-  notes: {class: history, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1mo, subject: person,
+  notes: {class: history, hot: mongodb, warm: mongodb, late: accept,
+    time_column: ts, key: [ts, _id], unit: 1mo, subject: person,
           fields: {id: long, person: text}}
 backup_strategy:
   postgresql:

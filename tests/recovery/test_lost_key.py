@@ -57,7 +57,7 @@ def test_backups_go_on_under_a_new_key_and_the_old_ones_wait_for_theirs(caplog):
         # One of each of the four stores, and the one with which the recovery ended.
         assert ["skipping 5 backups" in record.getMessage() for record in caplog.records] == [True]
         assert (listed["gaps"], [one["problem"] for one in listed["latest_recoverable"]]) == ([], ["", ""])
-        assert {one["state"] for one in site.ok("verify", "--json").json["backups"]} == {"PROVEN"}
+        assert {one["state"] for one in site.ok("backups", "verify", "--json").json["backups"]} == {"PROVEN"}
         site.ok("restore", "--store", "mongodb", "--into", site.setting("hot_mongo_url"), "--overwrite")
         with site.mongo() as database:
             assert database.notes.distinct("_id") == [10, 20]

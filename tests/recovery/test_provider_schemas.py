@@ -47,6 +47,7 @@ def server():
 def shop(server, fresh_settings, tmp_path):
     shop = RentedShop.create(server, fresh_settings, tmp_path)
     server.admin(PROVIDED + MAY_SKIP_TRIGGERS, shop.databases[0])
+    shop.allow_to_omit("auth.secrets")
     shop.sql(APPLICATION)
     return shop
 

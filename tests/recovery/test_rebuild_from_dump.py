@@ -27,7 +27,7 @@ def test_two_databases_return_with_every_tier_once_their_server_is_gone(fresh_se
             for store in ("configuration", "lake", "postgresql"):
                 shop.ok("backup", store, "--no-prove")
             assert "no logical backup from" in rebuilt.tiering("rebuild", "--to", "2020-01-01T00:00Z", "--json").out
-            assert "still answers" in rebuilt.tiering("rebuild", "--no-start", "--no-sessions", "--json").out
+            assert "still answers" in rebuilt.tiering("rebuild", "--no-start", "--sessions", "--json").out
         # As a kill before the step is recorded leaves it.
         journal_file = rebuilt.directory / ".stack/rebuild.json"
         journal = json.loads(journal_file.read_text())
@@ -40,7 +40,7 @@ def test_two_databases_return_with_every_tier_once_their_server_is_gone(fresh_se
         assert result["backups"].keys() == {"postgresql", "lake"}
         assert rebuilt.orders() == orders
         finished = json.loads((rebuilt.directory / ".stack" / FINISHED).read_text())
-        assert finished["with_sessions"] is False, "a rebuild continues with the choice that it began with"
+        assert finished["with_sessions"] is True, "a rebuild continues with the choice that it began with"
         assert rebuilt.sql("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary") == []
         insert = "INSERT INTO orders (placed_at, buyer, state, amount) VALUES (%s, 'late', 'open', 1)"
         rebuilt.sql(insert, (days_ago(210),))

@@ -2,6 +2,7 @@
 
 import tempfile
 from contextlib import closing
+from datetime import timedelta
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -30,7 +31,7 @@ from tests.suites.history.regional_world import RegionalEnvironment
 from tests.suites.history.world import WEST, clock_on
 from tests.support import undone
 from tests.support.setups.mistakes import BackedUpShop
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
 
 pytestmark = pytest.mark.slow
 
@@ -224,3 +225,63 @@ def test_repair_checks_a_time_range_to_which_a_merge_only_added_rows_before_an_e
 
     shop.assert_same_answer(*FAMILY)
     assert result["unchecked"] == []
+
+
+@both
+def test_a_lost_file_is_no_expiry_while_the_policy_keeps_its_rows(site, dataset):
+    policy = site.policy_file.read_text().replace("retention: 1000y", "retention: 60d, age_from: newest_row")
+    site.policy_file.write_text(policy)
+    site.ok("install", "--at", TODAY)
+    fill_without_a_second_copy(site, dataset)
+    later = TODAY + timedelta(days=365)
+    site.move(dataset, "expire", at=later)
+    assert_rows(site, dataset)
+    site.destroy_object(*site.lake_keys())
+
+    done = site.tiering("reconcile", "--at", later, "--json")
+
+    assert (done.code, named_ranges(done)) == (3, {unit_of(dataset, COLD)})
+    assert site.tiering("query", f"SELECT * FROM {dataset}").code == 1
+
+
+@both
+@pytest.mark.parametrize("is_swept", [False, True], ids=["the older file exists", "it is swept"])
+def test_an_undone_delete_is_not_in_force_again_when_only_the_bucket_is_left(site, dataset, is_swept, stack):
+    site.fill(dataset, (HOT, COLD))
+    [older_file] = site.lake_keys()
+    site.ok("undo", "--delete", site.delete(dataset, "person = 'anna' AND ts < '2024-03-01'")["number"])
+    if is_swept:
+        site.destroy_object(older_file)
+    lose_mongodb(site)
+    start_from_the_bucket(site, dataset, stack)
+
+    done = reconcile(site)
+
+    assert (done.code, named_ranges(done)) == (3, {unit_of(dataset, COLD)})
+    site.forget(dataset, lambda person, age, note: age == HOT or (is_swept and person == "anna"))
+    assert_exact(site, dataset)
+
+
+def test_children_that_were_lost_between_their_parents_move_and_their_own_are_reported(fresh_settings, stack, tmp_path):
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    shop.own("INSERT INTO orders (number, created_at) VALUES ('late', '2025-01-15')")
+    shop.own("INSERT INTO items SELECT n, 611 FROM generate_series(2001, 2002) n")
+    # The run stops between the two merges, because the file of the items is away for a moment.
+    [key] = shop.lake_keys("lake/items/year=2025/month=01/")
+    place = {"Bucket": shop.setting("lake_bucket"), "Key": key}
+    contents = shop.s3().get_object(**place)["Body"].read()
+    shop.destroy_object(key)
+    assert shop.run("orders", "merge").code != 0
+    shop.s3().put_object(**place, Body=contents)
+    undone.lose_databases(shop, stack)
+    shop.sql('CREATE SCHEMA "Shop"')
+    shop.own(TABLES)
+    shop.own("TRUNCATE orders RESTART IDENTITY CASCADE")
+    shop.ok("take-over", "--confirm", shop.ok("take-over", "--json").json["phrase"])
+    shop.ok("install")
+
+    done = shop.tiering("reconcile", "--json")
+
+    assert shop.query("SELECT count(*) FROM orders WHERE number = 'late'") == [(1,)]
+    assert (done.code, named_ranges(done), done.json["lost_rows"]) == (3, {"items/2025-01-01"}, 2)

@@ -74,14 +74,14 @@ def test_the_sweep_deletes_them_afterwards_and_fsck_waits_as_long(install):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_backup", [True, False])
-def test_our_own_backups_keep_them_without_a_policy_key(install, has_backup):
-    strategy = "backup_strategy: {postgresql: {full: daily 02:00 UTC, retention: 30d}}"
+def test_our_own_backups_keep_them_past_the_restore_window(install, has_backup):
+    strategy = "backup_strategy: {postgresql: {full: daily 02:00 UTC, retention: 60d}}"
     site = install(strategy)
     original = site.lake_keys()[0]
     if has_backup:
         site.ok("backup", "postgresql", "--no-prove")
     delete(site)
-    reasons = [item["reason"] for item in sweep(site, 29).json["swept"] if item["location"].endswith(original)]
+    reasons = [item["reason"] for item in sweep(site, 59).json["swept"] if item["location"].endswith(original)]
     assert any("a restored database may need it" in reason for reason in reasons) == has_backup
 
 

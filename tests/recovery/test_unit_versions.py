@@ -142,7 +142,8 @@ def test_rows_are_recovered_if_the_ledger_and_the_bucket_have_lost_more_than_a_m
 
     done = reconcile(site)
 
-    assert (done.code, named_ranges(done)) == (3, {unit_of(TABLE, COLD + VERSIONS_PER_MARK + 1)})
+    assert (done.code, named_ranges(done)) == (3, {"", unit_of(TABLE, COLD + VERSIONS_PER_MARK + 1)})
+    assert "1 result not verified" in done.err
     assert_rows(site, TABLE)
     assert site.tiering("fsck", "--deep", "--at", TODAY).code == 0
 

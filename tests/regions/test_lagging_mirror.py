@@ -65,7 +65,8 @@ def test_a_failover_keeps_the_rows_whose_objects_were_not_mirrored(east, tmp_pat
         stack.kill(service)
 
     phrase = re.search("--confirm '(.*?)'", east.tiering("failover", "--to", WEST).err)[1]
-    done = east.ok("failover", "--to", WEST, "--approve", "test", "--confirm", phrase, "--json")
+    done = east.tiering("failover", "--to", WEST, "--approve", "test", "--confirm", phrase, "--json")
+    assert (done.code, done.json["uncounted"]) == (3, ["postgresql/main", "mongodb/main"]), done.err
 
     with west.mongo() as database:
         assert database.news.count_documents({}) + database.warm_news.count_documents({}) == 20
@@ -76,7 +77,5 @@ def test_a_failover_keeps_the_rows_whose_objects_were_not_mirrored(east, tmp_pat
     assert west.count("news") == 20
 
     assert "The new primary has the writes to postgresql/main up to " in done.err
-    with (east.directory / "deployments" / "policies.yaml").open("a") as policy:
-        policy.write("strict_exit_codes: true\n")
     repeated = east.tiering("failover", "--to", WEST, "--approve", "test", "--confirm", phrase, "--json")
     assert (repeated.code, repeated.json["uncounted"]) == (3, ["postgresql/main", "mongodb/main"])

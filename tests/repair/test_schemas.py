@@ -211,8 +211,8 @@ def test_a_reused_parent_key_is_flagged_despite_a_constant_time_or_a_default_row
 def test_the_verdict_names_a_table_that_was_left_out(apps):
     app = apps["keyless"]
     app.own("DELETE FROM accounts")
-    ran = app.site.ok("repair", "keyless.accounts", "--to", app.backed_up_at, "--yes")
-    assert "repaired (not checked: keyless.tags)" in ran.out
+    ran = app.site.tiering("repair", "keyless.accounts", "--to", app.backed_up_at, "--yes")
+    assert (ran.code, "repaired (not checked: keyless.tags)" in ran.out) == (3, True)
 
 
 def test_a_parent_that_cannot_be_compared_gets_children_only_on_request(apps):

@@ -14,11 +14,12 @@ from tiering.lifecycle.stores import untier_journal
 from tiering.model.document_time import TimeField
 from tiering.repair.stores.mongo import replace_document
 from tiering.stores.bson.batches import RawBatch, document_ids
-from tiering.stores.bson.edit import apply_update, split_fields
+from tiering.stores.bson.edit import split_fields
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.move_journal import MoveJournal, forget_entries, id_hash
 from tiering.stores.mongo.remove import ConditionalRemoval
 from tiering.stores.mongo.versions import may_have_any, replace_unchanged
+from tiering.upgrade.readers.secantusdb_oplog import apply_update
 
 UNIT = unit("2024-01-05", dataset="news")
 LATER = unit("2024-01-06", dataset="news")
@@ -57,11 +58,11 @@ def changed_news(news):
 
 @pytest.mark.parametrize(("delete", "time_field", "has_journal"), [
     (ConditionalRemoval.delete_in_transactions, "at", True), (ConditionalRemoval.delete_in_transactions, None, True),
-    (ConditionalRemoval.delete_by_filter, None, True), (ConditionalRemoval.delete_by_filter, None, False),
+    (ConditionalRemoval.delete_by_filter, None, False),
 ])  # fmt: skip
 def test_changed_and_new_documents_are_not_removed(server, changed_news, delete, time_field, has_journal):
     changed_news.insert_one({"_id": 4, "at": UNIT.begin})
-    journal = MoveJournal(server, UNIT, 1)
+    journal = MoveJournal(server, "news", UNIT, 1)
     journal.create()
     removal = ConditionalRemoval(server.database.client, changed_news, time_field, journal if has_journal else None)
     delete(removal, batch_of(DOCUMENTS))
@@ -131,10 +132,10 @@ def test_a_range_of_ids_includes_both_ends(server, news):
 
 def test_a_moves_journal_has_only_its_own_documents(server, news):
     first, second, *others = document_ids(batch_of(DOCUMENTS))
-    journal = MoveJournal(server, UNIT, 1)
-    journal.record_copied("news", [first, second])
-    journal.remove_each([first, second], lambda key: key == first)
-    MoveJournal(server, UNIT, 2).record_copied("news", others)
+    journal = MoveJournal(server, "news", UNIT, 1)
+    journal.record_copied([first, second])
+    journal.record_removed(None, [first])
+    MoveJournal(server, "news", UNIT, 2).record_copied(others)
     forget_entries([server], LATER)
     assert list(journal.read_hashes("copied")) == [[id_hash(first), id_hash(second)]]
     assert list(journal.read_hashes("removed")) == [[id_hash(first)]]

@@ -15,7 +15,7 @@ import pytest
 from pydantic import SecretStr
 from pyiceberg.expressions import EqualTo
 
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_rows
 from tests.support.setups.lake_table import (
     BARS,
     BEGIN,
@@ -141,12 +141,11 @@ def wait_for_lock(bench: LakeWithTable) -> None:
 def test_duckdb_and_pyiceberg_read_the_same_rows(bench: LakeWithTable) -> None:
     rows = bar_rows(BEGIN, 50) + bar_rows(BEGIN + timedelta(days=1), 50)
     bench.publish(bench.write(rows[:50]), bench.write(rows[50:]))
-    with iceberg_reader(bench.objects) as duck:
-        location = bench.lake.metadata_location("bars")
-        query = "SELECT symbol, ts, close, volume FROM iceberg_scan($1) ORDER BY ts"
-        seen_by_duckdb = duck.execute(query, [location]).fetchall()
-        one_day = "SELECT count(*) FROM iceberg_scan($1) WHERE ts >= $2"
-        assert duck.execute(one_day, [location, BEGIN + timedelta(days=1)]).fetchone() == (50,)
+    location = bench.lake.metadata_location("bars")
+    query = "SELECT symbol, ts, close, volume FROM iceberg_scan($1) ORDER BY ts"
+    seen_by_duckdb = read_iceberg_rows(bench.objects, query, [location])
+    one_day = "SELECT count(*) FROM iceberg_scan($1) WHERE ts >= $2"
+    assert read_iceberg_rows(bench.objects, one_day, [location, BEGIN + timedelta(days=1)])[0] == (50,)
     table = scanned(bench.settings).sort_by("ts")
     assert table.column_names == ["symbol", "ts", "close", "volume", "_exact"]
     seen_by_pyiceberg = [tuple(row.values())[:4] for row in table.to_pylist()]
@@ -165,12 +164,11 @@ def test_partial_row_group_bounds_do_not_prune_a_file(bench: LakeWithTable) -> N
     (file,) = [task.file for task in table.scan().plan_files()]
     kept = {column.name for column in BARS if column.field_id in file.lower_bounds}
     assert kept == {"ts", "close", "volume"}, "the others' bounds stay"
-    with iceberg_reader(bench.objects) as duck:
-        location = bench.lake.metadata_location("bars")
-        for symbol in ("a", "m", "z" * 5000):
-            statement = "SELECT count(*) FROM iceberg_scan($1) WHERE symbol = $2"
-            assert duck.execute(statement, [location, symbol]).fetchone() == (1,)
-            assert table.scan(row_filter=EqualTo("symbol", symbol)).to_arrow().num_rows == 1
+    location = bench.lake.metadata_location("bars")
+    for symbol in ("a", "m", "z" * 5000):
+        statement = "SELECT count(*) FROM iceberg_scan($1) WHERE symbol = $2"
+        assert read_iceberg_rows(bench.objects, statement, [location, symbol])[0] == (1,)
+        assert table.scan(row_filter=EqualTo("symbol", symbol)).to_arrow().num_rows == 1
 
 
 EVERY_KIND: dict[Kind, Any] = {
@@ -203,15 +201,15 @@ def test_every_column_kind_is_supported(bench: LakeWithTable) -> None:
     nothing = {kind.value: None for kind in kinds} | {"timestamptz": BEGIN, "_exact": '{"decimal": "NaN"}'}
     file = bench.write([row, nothing], columns, "kinds")
     bench.lake.publish(bench.lake.stage("kinds", add=[file]))
-    with iceberg_reader(bench.objects) as duck:
-        found = duck.execute(
-            "SELECT * FROM iceberg_scan($1) ORDER BY bool NULLS LAST", [bench.lake.metadata_location("kinds")]
-        )
-        names = [column[0] for column in found.description or ()]
-        first, second = found.fetchall()
+    found = read_iceberg_rows(
+        bench.objects,
+        "SELECT t FROM iceberg_scan($1) t ORDER BY bool NULLS LAST",
+        [bench.lake.metadata_location("kinds")],
+    )
+    (first,), (second,) = found
     expected = row | {"uuid": uuid.UUID(int=7), "_exact": None}
-    assert dict(zip(names, first, strict=True)) == expected
-    assert dict(zip(names, second, strict=True)) == {"_exact": '{"decimal": "NaN"}'} | nothing
+    assert first == expected
+    assert second == {"_exact": '{"decimal": "NaN"}'} | nothing
     read = scanned(bench.settings, "kinds").to_pylist()[0]
     assert read | {"uuid": uuid.UUID(int=7)} == expected
 
@@ -287,9 +285,8 @@ def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: LakeW
     table = scanned(bench.settings).sort_by("ts")
     assert table["source"].to_pylist() == [None] * 10 + ["feed"] * 5
     assert table["volume"].to_pylist() == [*range(10), *[2**40] * 5]
-    with iceberg_reader(bench.objects) as duck:
-        query = "SELECT count(source), sum(volume)::BIGINT FROM iceberg_scan($1)"
-        seen = duck.execute(query, [bench.lake.metadata_location("bars")]).fetchone()
+    query = "SELECT count(source), sum(volume)::BIGINT FROM iceberg_scan($1)"
+    seen = read_iceberg_rows(bench.objects, query, [bench.lake.metadata_location("bars")])[0]
     assert seen == (5, 45 + 5 * 2**40)
 
 

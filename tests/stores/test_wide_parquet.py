@@ -14,15 +14,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.seeds import choose_seed
-from tiering.compat.long_values import iter_values
 from tiering.errors import CorruptCopy, StoreFull
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.stores.arrow.pages import iter_pages
 from tiering.stores.arrow.sizes import BATCH_BYTES, row_sizes
 from tiering.stores.arrow.types import batch_schema
 from tiering.stores.parquet.file import forecast_scratch_bytes, read_parquet_batches, write_parquet
-from tiering.stores.parquet.row_groups import has_oversized_groups, read_row_group
+from tiering.stores.parquet.row_groups import read_row_group
 from tiering.stores.parquet.sort import SortedRows
+from tiering.upgrade.readers.long_values import iter_values
+from tiering.upgrade.readers.oversized_groups import has_oversized_groups
 
 MIB = 1 << 20
 COLUMNS = plan_columns([("id", "bigint", True), ("body", "text", False), ("image", "bytea", False)])

@@ -27,12 +27,13 @@ def in_postgres(site, database="warm"):
 def in_mongo(site, database="hot"):
     """Dump a database's documents, and load the dump afterwards."""
     with site.mongo(database) as mongo:
-        dump = {name: list(mongo[name].find()) for name in mongo.list_collection_names()}
+        stored = {"type": "collection", "name": {"$ne": "system.views"}}
+        dump = {name: list(mongo[name].find()) for name in mongo.list_collection_names(filter=stored)}
         yield
-        for name in mongo.list_collection_names():
+        for name in mongo.list_collection_names(filter=stored):
             mongo[name].delete_many({})
             if dump.get(name):
-                mongo[name].insert_many(dump[name])
+                mongo[name].insert_many(dump[name], bypass_document_validation=True)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ MOUTHS = frozenset((
 ))  # fmt: skip
 
 # The servers' configuration and the demo contain no external text.
-OWN_WORDS = ("tiering/embedded", "deployments/demo", "tests", "benchmarks")
+OWN_WORDS = ("tiering/embedded", "tiering/upgrade/stack", "deployments/demo", "tests", "benchmarks")
 
 EXCUSED = {
     f"{path}:{function}": why

@@ -10,7 +10,6 @@ import logging
 import re
 import secrets
 import threading
-import urllib.request
 from base64 import b64encode
 from contextlib import redirect_stderr
 from io import StringIO
@@ -25,6 +24,7 @@ from pydantic import SecretStr
 from deployments.runtime.services import SupervisedService
 from tests.support.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tests.support.directory_objects import DirectoryObjects
+from tests.support.monitor_login import LOGIN, read_page
 from tests.support.servers.receivers import http_receiver, mail_receiver
 from tests.text.outputs import NOON, drill_report, terminal
 from tiering import errors
@@ -247,12 +247,9 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
     rounds.state = MonitorState(
         1.0, values, evaluate_rules(evaluate_rules({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True
     )
-    with MonitorServer("127.0.0.1:0", rounds, None) as server:
+    with MonitorServer("127.0.0.1:0", rounds, LOGIN) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        page, numbers = (
-            urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}{path}", timeout=30).read().decode()
-            for path in ("/", "/metrics")
-        )
+        page, numbers = (read_page(f"http://127.0.0.1:{server.server_port}{path}") for path in ("/", "/metrics"))
         server.shutdown()
     assert not re.findall(r'<(?:img|script)\b|href="(?![#.])', page)
     assert not acting(page)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import pytest
@@ -62,7 +62,7 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: Installed
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
 def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: InstalledTable, data_class: str) -> None:
     # An object store rejects a lock that has already ended by its own clock.
-    now = NOW.replace(year=2124) if data_class == "audit_logs" else NOW
+    now = datetime.now(UTC) if data_class == "audit_logs" else NOW
     small = SeedScale(symbols=3, days=1, seed=7)
 
     def seed_again() -> int:

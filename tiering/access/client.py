@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal, override
@@ -23,6 +22,7 @@ from tiering import errors
 from tiering.access import extras
 from tiering.access.codec import encode_exactly
 from tiering.access.directory import hot_table, tier_of
+from tiering.access.invalidation import LISTED_DOCUMENTS, source_dataset
 from tiering.access.parts import ClientParts
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
@@ -30,19 +30,19 @@ from tiering.access.plan.stored_files import StoredFile
 from tiering.access.plan.trends import SentimentHour, correlate_hours, price_by_hour, sentiment_by_hour
 from tiering.access.read.by_key import Answer, Load
 from tiering.access.read.ranges import make_range
+from tiering.access.read.reader import Lake
 from tiering.access.read.results import (
     PRICE_COLUMNS,
     SENTIMENT_COLUMNS,
     Correlation,
     ResultForm,
     convert_records,
-    from_cacheable,
     needs_arrow,
-    to_cacheable,
     to_form,
 )
 from tiering.access.read.statements import StatementParameters
 from tiering.access.read.tickets import Ticket, TicketStatus
+from tiering.access.read.versioned_keys import add_version
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.write.deleting import Deleter
 from tiering.access.write.through import Written
@@ -61,6 +61,7 @@ Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]
 DRAIN_SECONDS = 30.0
 ARCHIVAL_SECONDS = 600.0
+_DOCUMENT_SOURCES = frozenset(kind.source for kind in (keys.NEWS, keys.ANALYSIS, keys.SENTIMENT))
 
 
 class Access(ClientParts):
@@ -69,7 +70,7 @@ class Access(ClientParts):
     @override
     def _build(self) -> None:
         super()._build()
-        self._deleter = Deleter(self._blocking, self._directory, self.read, self._behind.drain)
+        self._deleter = Deleter(self._blocking, self._directory, self._reader, self._behind.drain)
 
     # -- by key --------------------------------------------------------------------------------------------
 
@@ -89,9 +90,22 @@ class Access(ClientParts):
             return (await self.look(key, load, budget=budget)).value
         if asyncio.get_running_loop() is not self._ready_loop:
             await self._enter()
+        stored_key = await self._prepare_read(key, budget) if self._needs_preparing(key) else key
         if load is None:
-            return await self._reading.get(key, lambda: self._sources.load(key, budget), budget)
-        return await self._reading.get(key, load, self.budgets.cold if budget is None else budget)
+            return await self._reading.get(stored_key, lambda: self._sources.load(key, budget), budget)
+        return await self._reading.get(stored_key, load, self.budgets.cold if budget is None else budget)
+
+    def _needs_preparing(self, key: Key) -> bool:
+        return self._behind.has_backlog or key.kind.source in _DOCUMENT_SOURCES
+
+    async def _prepare_read(self, key: Key, budget: float | None) -> Key:
+        """Flush the buffered writes that can change a key's value, and return the key under which it is cached."""
+        dataset = source_dataset(key)
+        if dataset and self._behind.has_backlog:
+            # The keys of the document that a buffered one replaces are not known yet.
+            changed_key = keys.VERSION.key(dataset) if dataset in LISTED_DOCUMENTS else key
+            await self._behind.wait_until_readable(dataset, budget or self.budgets.write, [changed_key.text])
+        return await add_version(key, self._directory, self._reading, budget or self.budgets.warm)
 
     async def look(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Answer:
         """Like `get`, but also return where the value came from and whether it is confirmed to be current."""
@@ -105,7 +119,8 @@ class Access(ClientParts):
                     "Call this method without the argument `load`, and store the value yourself with `put`.",
                 )
             return Answer(await self._sessions.get(key, self.budgets.hot if budget is None else budget), "cache")
-        return await self._reading.look(key, load or self._loader(key, budget), self._budget(load, budget))
+        stored_key = await self._prepare_read(key, budget)
+        return await self._reading.look(stored_key, load or self._loader(key, budget), self._budget(load, budget))
 
     async def get_many(
         self, wanted: Sequence[Key], load: Callable[[Key], Awaitable[Any]] | None = None, *, budget: float | None = None
@@ -115,8 +130,9 @@ class Access(ClientParts):
         source = load or partial(self._sources.load, budget=budget)
         session_keys = [key for key in wanted if key.kind.is_sole]
         cache_keys = [key for key in wanted if not key.kind.is_sole] if session_keys else wanted
+        stored_keys = [await self._prepare_read(k, budget) if self._needs_preparing(k) else k for k in cache_keys]
         other_values = await self._reading.get_many(
-            cache_keys, lambda key: lambda: source(key), self._budget(load, budget)
+            stored_keys, lambda key: lambda: source(key.kind.key(*key.parts)), self._budget(load, budget)
         )
         if not session_keys:
             return other_values
@@ -163,7 +179,7 @@ class Access(ClientParts):
         await self._enter()
         if key.kind.is_sole:
             return await self._sessions.forget(key, self.budgets.write)
-        return await self._reading.forget(key)
+        return await self._reading.forget(await add_version(key, self._directory, self._reading, self.budgets.write))
 
     async def preload(self, key: Key, *, budget: float | None = None) -> None:
         """Load a key ahead of its first read. A key that is already cached is reloaded and gets a full TTL.
@@ -172,7 +188,8 @@ class Access(ClientParts):
             TimedOut, StoreUnavailable: the cache or the database does not respond.
         """
         await self._enter()
-        await self._reading.preload(key, self._loader(key, budget), self.budgets.hot if budget is None else budget)
+        seconds = self.budgets.hot if budget is None else budget
+        await self._reading.preload(await self._prepare_read(key, budget), self._loader(key, budget), seconds)
 
     def lifetime(self, key: Key) -> float:
         """Return the TTL in seconds that this key would get now."""
@@ -185,7 +202,7 @@ class Access(ClientParts):
         return lambda: self._sources.load(key, budget)
 
     async def read_row(self, /, dataset: str, *, budget: float | None = None, **key: Any) -> dict[str, Any] | None:
-        """Return a row by primary key, or None. The row is never older than an acknowledged `real_time` write.
+        """Return a row by primary key, or None. The row is never older than a write that has returned.
 
         Raises:
             InDeepArchive: The row is in S3 Glacier Deep Archive. Call `read` to request its restore.
@@ -221,7 +238,11 @@ class Access(ClientParts):
                 rows = await self._reader.read(request, budget=budget, lake="direct")
             return dict(rows[-1]) if rows else None
 
-        if (cache_key := shape.row_keys.exact_key(key)) is None:
+        cache_key = shape.row_keys.exact_key(key)
+        if self._behind.has_backlog:
+            texts = [cache_key.text] if cache_key else []
+            await self._behind.wait_until_readable(dataset, budget or self.budgets.write, texts)
+        if cache_key is None:
             return await self._reading.load_directly(dataset, load, budget)
         value = await self._reading.get(cache_key, load, budget)
         return value if value is None else dict(value)
@@ -251,13 +272,13 @@ class Access(ClientParts):
             where: For each column to filter by, a value or a list of accepted values. None matches NULL or a missing
                 field.
             columns: The columns to return. The default is all columns.
-            tier: Where to read. "auto" reads whichever tiers hold the rows. "hot" first tries the cached result of the
-                same query. "warm" queries the database, and falls back to the cache if the database is unavailable.
-                "cold" runs the read in the background, as `fetch` does, and waits for it.
+            tier: Where to read. "auto" reads whichever tiers hold the rows. "hot" and "warm" read only the
+                databases, and fail instead of reading S3. "cold" runs the read in the background, as `fetch` does, and
+                waits for it.
             form: The type of the result: "rows" (a list of dicts), "arrow" or "pandas".
             newest_first: Whether to reverse the order.
             limit: The maximum number of rows, or 0 for no limit. Time ranges beyond the last returned row are not read.
-            budget: The timeout in seconds. The default is 0.1 for hot, 1 for warm and 30 for cold.
+            budget: The timeout in seconds. The default is 1, or 30 for rows on S3.
 
         Raises:
             NotFound: The dataset is unknown, or "hot" or "warm" was requested for a range that is partly in the cold
@@ -272,29 +293,13 @@ class Access(ClientParts):
         begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
         request = make_range(dataset, begin, end, where, columns, newest_first, limit)
         as_arrow = needs_arrow(form)
-        if tier == "auto":
-            return to_form(await self._reader.read(request, as_arrow, budget), form)
         if tier == "cold":
             with self._calls.time_call("cold"):
                 return await self._tickets.fetch(request).result(budget or self.budgets.cold, form)
-        key = keys.LATEST.key(dataset, request.digest + ("a" if as_arrow else "r"))
-        seconds = budget or (self.budgets.hot if tier == "hot" else self.budgets.warm)
-
-        async def load(limit: float = max(seconds, self.budgets.warm)) -> Any:
-            result = await self._reader.read(request, as_arrow, limit, lake="never")
-            return to_cacheable(result, form)
-
-        if tier == "hot":
-            content = await self._reading.get(key, load, seconds)
-        else:
-            try:
-                content = await load(seconds)
-            except errors.StoreUnavailable:
-                content = (await self._reading.read_unconfirmed(key)).value
-            else:
-                with suppress(errors.StoreUnavailable, errors.PermanentError):  # or a value cannot be cached
-                    await self.put(key, content)
-        return from_cacheable(content, form, key.text)
+        if self._behind.has_backlog:
+            await self._behind.wait_until_readable(dataset, budget or self.budgets.write)
+        lake: Lake = "ticket" if tier == "auto" else "never"
+        return to_form(await self._reader.read(request, as_arrow, budget, lake), form)
 
     async def recent(
         self,
@@ -413,8 +418,8 @@ class Access(ClientParts):
             rows: The rows to write, each a mapping from column name to value.
             mode: What has happened when the call returns. With "real_time", the rows are in the database and the cache
                 is updated. With "analytical", they are in a journal on local disk, and reach the database in about a
-                second. With "archival", they are written to Parquet files on S3 and verified; this mode is only for
-                rows that are old enough for the cold tier.
+                second, or before this client reads them. With "archival", they are written to Parquet files on S3 and
+                verified; this mode is only for rows that are old enough for the cold tier.
             budget: The timeout in seconds. The default is 2, or 600 for archival writes.
 
         Raises:

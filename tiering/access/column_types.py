@@ -77,6 +77,10 @@ class ColumnType:
         """Return SQL for sorting by this column. Text is sorted by code point, so that all tiers agree."""
         return (expression or quote_name(self.name)) + (' COLLATE "C"' if self.is_collatable else "")
 
+    def collate(self, expression: str) -> str:
+        """Return SQL for comparing an expression by this column's collation."""
+        return f"{expression} COLLATE {self.own_collation}" if self.own_collation else expression
+
     @cached_property
     def arrow_element(self) -> ArrowTypeSpec | None:
         """The Arrow type of this column's values, or of an array's elements; None if Arrow has no such type."""

@@ -23,7 +23,7 @@ from tiering.model.table_time import time_of
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.audit import AUDIT_POSITION
 from tiering.stores.ledger.definitions import DEFINITIONS
-from tiering.stores.ledger.reader_sql import CONFLICT_COUNT, STORED_UNITS, UNITS_OF_RANGE
+from tiering.stores.ledger.reader_sql import CONFLICT_COUNT, STORED_UNITS, TABLE_STATE, UNITS_OF_RANGE
 
 WRITE_DELAY_MAX = timedelta(hours=1)
 """The longest expected delay before a buffered row reaches its table, when the database is down."""
@@ -52,7 +52,8 @@ _COLUMNS = f"""
            lower('I') <> 'i' AS is_turkic,
            EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND confrelid = attrelid) AS refers_to_itself,
            coalesce((SELECT oid::regcollation::text FROM pg_collation WHERE oid = attcollation
-                     AND collname <> 'default'), '') AS own_collation
+                     AND collname <> 'default'), '') AS own_collation,
+           {TABLE_STATE.format("$1")} AS table_state
     FROM a ORDER BY attnum"""
 _VIEW = """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
            WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
@@ -72,6 +73,7 @@ class TableShape:
         types: The type of every column that a read returns.
         signature: The value of the SQL expression SIGNATURE when the columns were read. It changes when they do.
         refers_to_itself: Whether the table has a foreign key to its own rows.
+        table_state: The value of the SQL expression TABLE_STATE when the columns were read.
     """
 
     columns: tuple[tuple[str, str], ...]
@@ -80,6 +82,7 @@ class TableShape:
     signature: str
     row_keys: RowKeys
     refers_to_itself: bool
+    table_state: str
 
     @cached_property
     def names(self) -> tuple[str, ...]:
@@ -220,7 +223,10 @@ class DatasetDirectory:
             types = tuple(replace(ColumnType(*row[:6]), own_collation=row["own_collation"]) for row in columns)
             names = tuple(row[0] for row in key)
             row_keys = RowKeys(dataset.name, tuple(_key_column(row) for n in names for row in columns if row[0] == n))
-            shape = TableShape(writable, names, types, columns[0][7], row_keys, columns[0]["refers_to_itself"])
+            first = columns[0]
+            shape = TableShape(
+                writable, names, types, first[7], row_keys, first["refers_to_itself"], first["table_state"]
+            )
             self._shapes[dataset.name] = shape
         return shape
 
@@ -341,16 +347,33 @@ class DatasetDirectory:
         return 0
 
     async def is_range_unchanged(
-        self, dataset: str, span: tuple[datetime, datetime], seen: Sequence[UnitLocation], position: int, seconds: float
+        self,
+        dataset: str,
+        span: tuple[datetime, datetime],
+        seen: Sequence[UnitLocation],
+        position: int,
+        seconds: float,
+        *,
+        must_be_finished: bool = False,
     ) -> bool:
         """Return whether Tiering's metadata shows that no rows in `span` have moved since a read began.
 
         The span must still consist of the moved time ranges in `seen`, and no undo may have brought rows back since the
         audit record `position`. Otherwise the cached locations are invalidated.
+
+        Raises:
+            UnfinishedChange: With `must_be_finished`, if a delete or an undo has not finished in a part of the span
+                that may have moved.
         """
-        [(is_given_back, units)] = await self._ledger.fetch(
+        [(is_given_back, units, unfinished_ranges)] = await self._ledger.fetch(
             UNITS_OF_RANGE, dataset, *span, position, seconds=seconds, subject="ledger"
         )
+        for begin, end, cause, hint in unfinished_ranges if must_be_finished else ():
+            # A range that a delete has emptied has no record, but an undo can still bring back its rows.
+            now = datetime.now(UTC)
+            is_old = hot_until(self.dataset(dataset), self.policies.placement, min(max(begin, EARLIEST), now)) <= now
+            if is_old or tier_of(seen, begin, end) is not Tier.HOT:
+                raise errors.UnfinishedChange("read", dataset, cause, hint)
         if not is_given_back and units == [(unit.begin, unit.end, unit.tier, unit.generation) for unit in seen]:
             return True
         self.invalidate_locations()

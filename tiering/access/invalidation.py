@@ -16,10 +16,10 @@ from tiering.stores.postgres.copy_text import decode_columns
 
 Row = Mapping[str, Any]
 
-KEY_INPUTS = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", "session_id")
+KEY_INPUTS = ("symbol", "market", "timeframe", "ts", "indicator", "user_id", "publish_time", "session_id")
 """The columns of a written row that determine which other cache keys it invalidates (see `affected_keys`)."""
 
-LISTED_DOCUMENTS = ("news", "analysis_sessions")
+LISTED_DOCUMENTS = ("news", "analysis_sessions", "social_sentiment")
 """The MongoDB datasets for which `affected_keys` returns cache keys."""
 
 PLAIN_KEY_TYPES = ("text", "varchar", "int2", "int4", "int8", "numeric", "uuid", "date", "timestamp", "timestamptz")
@@ -29,6 +29,19 @@ PLAIN_KEY_TYPES = ("text", "varchar", "int2", "int4", "int8", "numeric", "uuid",
 """
 
 _TIMES = ("ts", "publish_time")
+_SOURCE_DATASETS = {
+    **dict.fromkeys(("quote", "price", "volume", "ohlcv", "summary"), "market_bars"),
+    **dict.fromkeys(("prefs", "watchlist"), "user_configurations"),
+    "tech": "technical_indicators",
+    "news": "news",
+    "analysis": "analysis_sessions",
+    "sentiment": "social_sentiment",
+}
+
+
+def source_dataset(key: Key) -> str:
+    """Return the name of the dataset whose writes can change a key's value, or "" if there is none."""
+    return key.parts[0] if key.kind is keys.ROW else _SOURCE_DATASETS.get(key.kind.source, "")
 
 
 def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
@@ -37,26 +50,30 @@ def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
 
 
 def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
-    """Return the cache keys that become outdated when a row is written, apart from the row's own key.
-
-    Aggregates that are allowed to be stale (`summary:`, `sentiment:`) are excluded, because every new price bar would
-    otherwise force them to be reloaded.
-    """
+    """Return the cache keys that become outdated when a row is written, apart from the row's own key."""
     symbol = str(row.get("symbol") or "")
+    if dataset.name in LISTED_DOCUMENTS:
+        return [keys.VERSION.key(dataset.name), *(_document_keys(dataset, symbol, row) if symbol else ())]
     if dataset.name == "market_bars" and symbol:
         affected = [keys.PRICE.key(symbol), keys.VOLUME.key(symbol)]
         if row.get("market"):
             affected.append(keys.QUOTE.key(symbol, str(row["market"])))
+            if row.get("timeframe"):
+                affected.append(keys.SUMMARY.key(str(row["market"]), str(row["timeframe"])))
         return affected + _keys_for_day(keys.OHLCV, symbol, row.get("ts"))
     if dataset.name == "technical_indicators" and symbol and row.get("indicator"):
         return [keys.TECH.key(symbol, str(row["indicator"]))]
     if dataset.name == "user_configurations" and row.get("user_id"):
         return [keys.PREFS.key(str(row["user_id"])), keys.WATCHLIST.key(str(row["user_id"]))]
-    if dataset.name == "news" and symbol:
-        return _keys_for_day(keys.NEWS, symbol, instant_of(dataset, time_field(dataset).value_in(row)))
-    if dataset.name == "analysis_sessions" and symbol and row.get("session_id"):
-        return [keys.ANALYSIS.key(symbol, str(row["session_id"]))]
     return []
+
+
+def _document_keys(dataset: Dataset, symbol: str, document: Row) -> list[Key]:
+    if dataset.name == "news":
+        return _keys_for_day(keys.NEWS, symbol, instant_of(dataset, time_field(dataset).value_in(document)))
+    if dataset.name == "social_sentiment":
+        return [keys.SENTIMENT.key(symbol, timeframe) for timeframe in keys.SENTIMENT_SPANS]
+    return [keys.ANALYSIS.key(symbol, str(document["session_id"]))] if document.get("session_id") else []
 
 
 def _keys_for_day(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:

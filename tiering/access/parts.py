@@ -74,7 +74,15 @@ class ClientParts(LoopBound):
         databases = (self.hot, self.warm)
         mongo = (self._hot_documents, self._warm_documents)
         self._reader = RangeReader(
-            self._directory, databases, self._replicas, mongo, self._blocking, self.cache, budgets, self._calls
+            self._directory,
+            databases,
+            self._replicas,
+            mongo,
+            self._blocking,
+            self.cache,
+            budgets,
+            self._calls,
+            lambda dataset: self._behind.wait_until_readable(dataset, budgets.cold),
         )
         self._tickets = self._reader.tickets
         invalidator = CacheInvalidator(self.cache, self.trust, metrics)
@@ -122,6 +130,7 @@ class ClientParts(LoopBound):
             return
         await self._enter()
         await self._behind.close(drain_seconds)
+        await self._writing.unknown.close()
         await self._reading.close()
         self._calendars.close()
         await self.watch.close()

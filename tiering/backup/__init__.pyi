@@ -38,7 +38,6 @@ from .location import shared_disk_warning as shared_disk_warning
 from .location import warn_about_backup_location as warn_about_backup_location
 from .losses import accept_losses as accept_losses
 from .losses import list_open_losses as list_open_losses
-from .migration import back_up_migrated as back_up_migrated
 from .mongo.backups import find_empty_mongo_sources as find_empty_mongo_sources
 from .mongo.oplog import stream_oplog as stream_oplog
 from .mongo.promotions import plan_fork as plan_fork
@@ -112,3 +111,4 @@ from .vault.encrypted import Keyring as Keyring
 from .vault.encrypted import Vault as Vault
 from .vault.opening import open_bucket as open_bucket
 from .vault.opening import open_vault as open_vault
+from .verdicts import describe_gaps as describe_gaps

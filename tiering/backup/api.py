@@ -20,7 +20,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup import retention
 from tiering.backup.catalogue import Catalogue, Progress, mirror_to_postgres, no_progress, open_catalogue
-from tiering.backup.interface import RestoreRequest, StoreBackups
+from tiering.backup.interface import RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.losses import record_losses
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.method import find_physical_obstacle
@@ -200,8 +200,8 @@ def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
     return method_of(backups[-1].backup_id) if backups else BackupMethod.PHYSICAL
 
 
-def restore_store(store: StoreName, source: str, request: RestoreRequest, timeline: str, cluster: str) -> str:
-    """Restore one server or directory from its backups, and return a summary for the user.
+def restore_store(store: StoreName, source: str, request: RestoreRequest, timeline: str, cluster: str) -> RestoreResult:
+    """Restore one server or directory from its backups.
 
     Only the encryption key and the location of the backups need to be configured. The restored server is marked as a
     side copy, which runs beside production and is not backed up, unless the destination is one of this installation's
@@ -212,7 +212,7 @@ def restore_store(store: StoreName, source: str, request: RestoreRequest, timeli
     request = replace(request, is_side_copy=not is_configured_server(store, request.into))
     backups = backups_of(catalogue, store, source, settings.scratch_dir, backup_id=request.backup_id)
     backups = backups_for_destination(backups, request.into)
-    return str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
+    return replace(backups, timeline=timeline, cluster=cluster).restore(request)
 
 
 def is_configured_server(store: StoreName, place: str) -> bool:

@@ -30,6 +30,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
+from pathlib import Path
 from typing import Any
 
 from tiering.backup.coverage import RELIST_SECONDS, ArchiveCoverage, RangeRun, Rewind
@@ -45,7 +46,6 @@ from tiering.backup.records import (
     backup_to_json,
     parse_backup,
     record_prefix,
-    without_chunk_table,
 )
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import open_vault
@@ -56,9 +56,11 @@ from tiering.errors import (
     KeyMissing,
     LeaseHeld,
     NotFound,
+    PolicyError,
     TieringError,
 )
 from tiering.model.backup import (
+    OMITTED,
     Backup,
     BackupKind,
     BackupState,
@@ -70,11 +72,13 @@ from tiering.model.backup import (
     encode_position,
 )
 from tiering.model.text import plural
-from tiering.settings import RecoverySettings, Settings, load_recovery_settings
+from tiering.policy.backups import is_allowed_omission, parse_strategy
+from tiering.settings import RecoverySettings, Settings, load_recovery_settings, read_policies
 from tiering.stores.ledger.catalogue import mirror_catalogue, read_mirrored_states
 from tiering.stores.limits import parse_json
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
+from tiering.upgrade.readers.backups import convert_record
 
 log = logging.getLogger(__name__)
 
@@ -84,14 +88,12 @@ Progress = Callable[[int, str], None]
 REMOVED = "REMOVED"
 _CAVEATS = "CAVEATS"
 _UNRESTORED = "UNRESTORED."
-"""The name prefix of the record of a failed test restore.
-
-It contains no dash, so that earlier releases ignore the record instead of parsing it as an unknown state.
-"""
+"""The name prefix of the record of a failed test restore."""
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 # Of two checks with the same timestamp, the one with the higher rank counts as the later.
 _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
+_OMITTED_MAX = 100
 _READERS = 16
 _LARGE_RECORD_BYTES = 256 << 10
 _HINT = LIST_BACKUPS_HINT
@@ -196,9 +198,11 @@ class Catalogue:
     lease_wait_max: timedelta = WAIT_MAX
     relist_seconds: float = RELIST_SECONDS
     assumes_bad: bool = field(default=False, kw_only=True)
+    policy_file: Path | None = field(default=None, kw_only=True, compare=False)
     _coverage: dict[str, ArchiveCoverage] = field(default_factory=dict, init=False, repr=False, compare=False)
     _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _caveats: dict[str, list[str]] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
 
     def for_one_check(self) -> Catalogue:
@@ -222,6 +226,15 @@ class Catalogue:
             catalogue._has_warned.set()
         return catalogue
 
+    def without_allowed(self, store: StoreName, names: Sequence[str]) -> list[str]:
+        """Leave out the names that the policy's `may_omit` lists. A name may be followed by a description."""
+        patterns: tuple[str, ...] = ()
+        if names and self.policy_file:
+            with suppress(PolicyError):  # an invalid policy must not stop backups
+                rules = parse_strategy(read_policies(self.policy_file), str(self.policy_file)).of(store)
+                patterns = rules.may_omit if rules else ()
+        return [name for name in names if not is_allowed_omission(name, patterns)]
+
     def publish(self, backup: Backup) -> None:
         """Add a finished backup to the catalogue, after all its data has been uploaded.
 
@@ -234,6 +247,9 @@ class Catalogue:
             AlreadyExists: A different backup has the same ID.
         """
         self._check_complete(backup)
+        if backup.omitted:
+            names = self.without_allowed(backup.store, backup.omitted)
+            backup = replace(backup, facts={**backup.facts, OMITTED: names[:_OMITTED_MAX]})
         if lease := self._held.get((backup.store, backup.source)):
             self.vault.transfer.run(lease.close_epoch)
         self._put_once(record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED, backup_to_json(backup))
@@ -544,7 +560,7 @@ class Catalogue:
         # The UPLOADED record never changes, so it can be cached. The state always comes from the listing.
         backup = self._read.get(name)
         if backup is None:
-            backup = self._read.setdefault(name, without_chunk_table(parse_backup(self.vault.read(name), name)))
+            backup = self._read.setdefault(name, convert_record(parse_backup(self.vault.read(name), name)))
         problem = ""
         if listed.state is BackupState.FAILED:
             failures = [record for record in listed.records if record.state is BackupState.FAILED]
@@ -578,7 +594,10 @@ class Catalogue:
             return []
         proofs = [record for record in listed.records if record.state is BackupState.PROVEN]
         try:
-            return list(self.read_check(proofs[-1])["details"].get("not_compared", ()))
+            # The monitor asks at every poll, and a record never changes.
+            if proofs[-1].name not in self._caveats:
+                self._caveats[proofs[-1].name] = list(self.read_check(proofs[-1])["details"].get("not_compared", ()))
+            return self._caveats[proofs[-1].name]
         except CorruptCopy, KeyMissing:  # the backup itself may be intact
             return ["unknown parts, because the record of the test restore is unreadable"]
 
@@ -637,7 +656,8 @@ def open_catalogue(settings: Settings | RecoverySettings | None = None, *, for_t
 
     If `settings` is omitted, only the repository's location and encryption key are loaded from the environment.
     """
-    return Catalogue(open_vault(settings or load_recovery_settings(), for_transfer=for_transfer))
+    vault = open_vault(settings or load_recovery_settings(), for_transfer=for_transfer)
+    return Catalogue(vault, policy_file=settings.policies if isinstance(settings, Settings) else None)
 
 
 def new_backup_id(kind: BackupKind, now: datetime) -> str:

@@ -61,8 +61,7 @@ class RestoreRequest:
         is_approved: Whether existing data at the destination may be replaced.
         backup_id: The backup to start from. The default is the newest backup from which the target can be reached.
         is_side_copy: Whether the restored server will run beside production, and so must not be archived as if it were
-            production.
-        holds_ttl: Whether to stop a restored MongoDB from deleting expired documents through its TTL indexes.
+            production. The TTL indexes of such a MongoDB server delete nothing.
         with_sessions: Whether to restore the login sessions that Redis no longer has, which undoes later logouts.
     """
 
@@ -73,8 +72,7 @@ class RestoreRequest:
     backup_id: str | None = None
     progress: Progress = no_progress
     is_side_copy: bool = False
-    holds_ttl: bool = False
-    with_sessions: bool = True
+    with_sessions: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +84,14 @@ class RestoreResult:
         directory_to_start: The restored data directory, if the operator still has to start PostgreSQL on it.
         previous_contents: The new path of the directory that the restore replaced, if any.
         before_start: Instructions that the operator has to follow before starting PostgreSQL.
+        omitted: The names of what was not restored, because the backup is incomplete.
     """
 
     contents: str
     directory_to_start: Path | None = None
     previous_contents: Path | None = None
     before_start: Sequence[str] = ()
+    omitted: Sequence[str] = ()
 
     def __str__(self) -> str:
         summary = self.contents

@@ -22,6 +22,7 @@ from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, NotFound
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.limits import parse_json
+from tiering.upgrade.readers.backups import convert_chunk_table
 
 LIST = "list."
 CHANGES = "changes."
@@ -84,11 +85,9 @@ def _read_parts(
 ) -> tuple[list[StoredObject], Iterator[Any]]:
     body = io.BytesIO(b"".join(vault.fetch(part) for part in parts))
     rows = parse_json(body.readline(), "read", backup.backup_id)
+    record = record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED
     try:
-        if rows and isinstance(rows[0], str):  # before 0.5.0, the sizes were in the record
-            name = record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED
-            recorded = {stored.name: stored for stored in parse_backup(vault.read(name), name).objects}
-            rows = [(name, recorded[name].size_bytes, recorded[name].stored_bytes) for name in rows]
+        rows = convert_chunk_table(rows, lambda: parse_backup(vault.read(record), record))
         table = [StoredObject(str(name), int(size), int(stored_size), "") for name, size, stored_size in rows]
     except (TypeError, ValueError, KeyError) as exc:
         raise CorruptCopy(

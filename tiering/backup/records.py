@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from datetime import datetime
 from typing import Any
 
@@ -26,8 +26,6 @@ def record_prefix(store: StoreName, source: str, backup_id: str) -> str:
 def backup_to_json(backup: Backup) -> bytes:
     """Serialise a backup."""
     record = asdict(backup) | {"began_at": backup.began_at.isoformat(), "ended_at": backup.ended_at.isoformat()}
-    # Releases before 0.5.0 reject a record with the key `chunks`. That is intended for a backup with chunks, which
-    # their retention would delete as unreferenced. Other records omit the key, and stay readable.
     if backup.chunks is None:
         del record["chunks"]
     return json.dumps(record, sort_keys=True).encode()
@@ -60,12 +58,3 @@ def parse_backup(data: bytes, name: str) -> Backup:
         return Backup(**record)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
         raise CorruptCopy("read", name, f"the backup's record cannot be parsed ({exc})", hint) from exc
-
-
-def without_chunk_table(backup: Backup) -> Backup:
-    """Replace the chunk list in a record from before release 0.5.0 with totals, to save memory."""
-    chunks = [stored for stored in backup.objects if stored.name.startswith(CHUNKS_PREFIX)]
-    if not chunks:
-        return backup
-    own_objects = tuple(stored for stored in backup.objects if not stored.name.startswith(CHUNKS_PREFIX))
-    return replace(backup, objects=own_objects, chunks=ChunkTotals.of(chunks))

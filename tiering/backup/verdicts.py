@@ -9,6 +9,7 @@ import re
 
 from tiering import errors
 from tiering.embedded import StackError
+from tiering.model.backup import CatalogueEntry
 
 _INCONCLUSIVE_ERRORS = (
     errors.TransientError,
@@ -36,6 +37,16 @@ _SHORTAGE_HINT = (
     "This machine ran out of disk space, memory or processes. That does not mean that the backup is damaged. "
     "Free those resources, or set TIERING_SCRATCH_DIR to a larger file system, and run the command again."
 )
+
+
+def describe_gaps(entry: CatalogueEntry) -> str:
+    """Say why a backup is INCOMPLETE, and what to do about that."""
+    backup = entry.backup
+    return (
+        f"The backup {backup.backup_id} is stored, but INCOMPLETE: {entry.gaps}. Grant the privileges or install what "
+        f"is missing, or list what you can do without in `backup_strategy.{backup.store}.may_omit`. Then run `tiering "
+        f"backup {backup.store}`."
+    )
 
 
 def is_inconclusive(error: errors.TieringError) -> bool:

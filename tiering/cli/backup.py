@@ -12,7 +12,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import backup_location, output
-from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, is_option_given, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, is_option_given, run_in_foreground
 from tiering.cli.due_backups import run_due_backups
 from tiering.cli.jobs import open_job_log, run_as_job
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
@@ -60,7 +60,7 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     schedule is not shown.
 
     A new backup has the state UPLOADED. A backup becomes VERIFIED when every byte has been read back, and PROVEN when
-    it has passed a test restore.
+    it has passed a test restore. It is INCOMPLETE if it lacks data, or if the test restore could not read some.
 
     Examples:
         tiering backups
@@ -295,6 +295,13 @@ def backup(
     output.emit(
         {"backups": [_entry_document(entry) for entry in entries]}, as_json, *_entry_tables(entries, datetime.now(UTC))
     )
+    output.exit_on_problems(_describe_gaps(entries), output.DIFFERENCES)
+
+
+def _describe_gaps(entries: list[CatalogueEntry]) -> list[str]:
+    from tiering.backup import describe_gaps
+
+    return [describe_gaps(entry) for entry in entries if entry.gaps]
 
 
 def _is_backup_of(job: Deployment, kind: BackupKind) -> bool:
@@ -387,7 +394,7 @@ def verify(
         "problems": [str(problem) for problem in problems],
     }
     output.emit(document, as_json, *_entry_tables(checked_entries, datetime.now(UTC)))
-    output.exit_on_problems(problems, output.DIFFERENCES)
+    output.exit_on_problems([*problems, *_describe_gaps(checked_entries)], output.DIFFERENCES)
 
 
 def _verify_entries(steps: BackupSteps, entries: list[CatalogueEntry], *, proof: bool) -> list[errors.TieringError]:
@@ -409,7 +416,6 @@ def _verify_entries(steps: BackupSteps, entries: list[CatalogueEntry], *, proof:
 
 
 def restore(
-    context: typer.Context,
     store: Annotated[StoreName, typer.Option(help="Choose the data store to restore.")],
     into: Annotated[
         str,
@@ -449,16 +455,10 @@ def restore(
         ),
     ] = "",
     cluster: Cluster = "",
-    sessions: Sessions = True,
+    sessions: Sessions = False,
     overwrite: Annotated[
         bool,
         typer.Option("--overwrite", help="Replace any existing data on the server that you restore into."),
-    ] = False,
-    holds_ttl: Annotated[
-        bool,
-        typer.Option(
-            "--hold-ttl", help="Stop MongoDB's TTL indexes from deleting documents on the server that you restore into."
-        ),
     ] = False,
     abort: Annotated[
         bool, typer.Option("--abort", help="Undo a MongoDB restore or recovery that was interrupted.")
@@ -469,6 +469,7 @@ def restore(
 
     This command restores one data store, such as PostgreSQL, to a point in time. The command needs only the backup
     location and the backup key. Tiering does not treat the restored copy as production, and does not back it up.
+    The TTL indexes of a MongoDB copy delete nothing.
 
     The directory or server that you restore into must be empty, unless you pass --overwrite to replace a server's data.
 
@@ -481,7 +482,6 @@ def restore(
         tiering restore --store lake --into in-place
     """
     from tiering.backup import RestoreRequest, api
-    from tiering.model.recovery import SESSIONS_WARNING
     from tiering.settings import load_url
 
     _check_target(to)
@@ -489,13 +489,10 @@ def restore(
         raise typer.BadParameter(f"{store} has no timelines", param_hint="--timeline")
     if cluster and store is not StoreName.POSTGRESQL:
         raise typer.BadParameter("this option applies only to postgresql", param_hint="--cluster")
-    if (holds_ttl or abort) and store is not StoreName.MONGODB:
-        raise typer.BadParameter("this option applies only to mongodb", param_hint="--abort" if abort else "--hold-ttl")
-    if not sessions and store is not StoreName.REDIS:
-        raise typer.BadParameter("this option applies only to redis", param_hint="--no-sessions")
-    if sessions and store is StoreName.REDIS:
-        output.note(f"Warning: {SESSIONS_WARNING}")
-        sessions = confirm_sessions(context)
+    if abort and store is not StoreName.MONGODB:
+        raise typer.BadParameter("this option applies only to mongodb", param_hint="--abort")
+    if sessions and store is not StoreName.REDIS:
+        raise typer.BadParameter("this option applies only to redis", param_hint="--sessions")
     destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     if abort:
         summary = api.abort_mongo_restore(destination, datetime.now(UTC))
@@ -503,18 +500,18 @@ def restore(
         return
     with output.progress(f"restoring {store}/{source}") as advance:
         request = RestoreRequest(
-            to,
-            destination,
-            datetime.now(UTC),
-            overwrite,
-            backup_id,
-            advance,
-            holds_ttl=holds_ttl,
-            with_sessions=sessions,
+            to, destination, datetime.now(UTC), overwrite, backup_id, advance, with_sessions=sessions
         )
-        summary = api.restore_store(store, source, request, timeline, cluster)
+        result = api.restore_store(store, source, request, timeline, cluster)
+    summary = str(result)
     table = output.record_table("restored", {"store": store, "result": summary})
-    output.emit({"restored": store, "source": source, "to": to, "what": summary}, as_json, table)
+    output.emit(
+        {"restored": store, "source": source, "to": to, "what": summary, "omitted": result.omitted}, as_json, table
+    )
+    if result.omitted:
+        output.exit_on_problems(
+            [f"The restore is incomplete: its backup lacks {', '.join(result.omitted)}."], output.DIFFERENCES
+        )
 
 
 def _check_target(to: str) -> None:
@@ -544,11 +541,11 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
     backup = entry.backup
     return {
         "backup_id": backup.backup_id, "store": backup.store, "source": backup.source, "kind": backup.kind,
-        "state": entry.reported_state, "is_recoverable": entry.is_recoverable, "parent_id": backup.parent_id,
+        "state": entry.label, "is_recoverable": entry.is_recoverable, "parent_id": backup.parent_id,
         "began_at": backup.began_at, "ended_at": backup.ended_at,
         "begins": backup.begins, "ends": backup.ends, "size_bytes": backup.size_bytes,
         "stored_bytes": backup.stored_bytes, "proven_at": entry.proven_at, "problem": entry.problem,
-        "not_compared": entry.not_compared, "unread": entry.unread,
+        "not_compared": entry.not_compared, "unread": entry.unread, "omitted": backup.omitted,
         **{fact: backup.facts[fact] for fact in ("consistency", "left_out") if fact in backup.facts},
     }  # fmt: skip
 

@@ -134,15 +134,7 @@ SECTIONS = {
     },
 }
 """The commands, grouped by their heading in `--help`. Each command's name maps to its `module:attribute`."""
-SHOWN_COMMANDS = {name: target for section in SECTIONS.values() for name, target in section.items()}
-OLDER_NAMES = {
-    "compose": ("recover-compose", "compose:recover_compose"),
-    "migration": ("enum-migration", "lifecycle.migration:app"),
-    "verify": ("backups verify", "backup:verify"),
-    "warm": ("warm-cache", "access:warm"),
-}
-"""Maps each former command name that still works to its current name and its `module:function`."""
-COMMANDS = SHOWN_COMMANDS | {name: target for name, (_, target) in OLDER_NAMES.items()}
+COMMANDS = {name: target for section in SECTIONS.values() for name, target in section.items()}
 FIRST_WEEK = {
     "init": "Draft a policy file for your own tables or collections.",
     "run": "Move the old rows now. The first run shows its plan, and asks you.",
@@ -196,12 +188,7 @@ EXAMPLES = "\n\n\b\nExamples:\n"
 
 
 class LazyCommands(Mapping[str, Any]):
-    """A mapping from command names to commands, which imports a command's module only when it is looked up.
-
-    Deprecated names can be looked up, but are skipped in iteration.
-    """
-
-    older_names = tuple(OLDER_NAMES)
+    """A mapping from command names to commands, which imports a command's module only when it is looked up."""
 
     def __getitem__(self, name: str) -> Any:
         module, _, attribute = COMMANDS[name].partition(":")
@@ -218,10 +205,10 @@ class LazyCommands(Mapping[str, Any]):
         return click_group.commands[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(SHOWN_COMMANDS)
+        return iter(COMMANDS)
 
     def __len__(self) -> int:
-        return len(SHOWN_COMMANDS)
+        return len(COMMANDS)
 
 
 def _format_help(command: Any) -> list[str]:
@@ -244,7 +231,7 @@ class _RootGroup(TyperGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the command names without importing the commands, which keeps shell completion fast."""
-        return list(SHOWN_COMMANDS)
+        return list(COMMANDS)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Look up the command that the user typed. For a common wrong guess, such as `start`, fail with a hint."""
@@ -292,6 +279,7 @@ def _print_version(is_requested: bool) -> None:
 
 @app.callback()
 def _root(
+    context: typer.Context,
     _version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
@@ -309,6 +297,13 @@ def _root(
     The exit code is 0 for success, 1 for a failure, 2 for invalid arguments or settings, 3 if a check found
     differences, and 130 if the command was interrupted.
     """
+    if context.invoked_subcommand in ("backup", "backups", "stream") and "--help" not in sys.argv:
+        from tiering.cli import project
+        from tiering.settings import export_policies
+
+        # Backups must run on the right policy even if that choice cannot be saved.
+        if file := project.settle_policy_file():
+            export_policies(file)
 
 
 def show_help(

@@ -30,8 +30,7 @@ Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON
 Sessions = Annotated[
     bool,
     typer.Option(
-        help="Include the user sessions when restoring Redis. Restoring sessions logs users in again who "
-        "logged out after the backup."
+        help="Also restore the user sessions in Redis. This logs users in again who logged out after the backup."
     ),
 ]
 Cluster = Annotated[
@@ -181,14 +180,6 @@ def confirm_deletion(question: str, verb: str = "deleted") -> None:
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         output.exit_on_problems([f"Cancelled; nothing was {verb}."])
-
-
-def confirm_sessions(context: typer.Context) -> bool:
-    """Ask whether to restore Redis sessions. With --sessions, or without a terminal, just return True."""
-    if is_option_given(context, "sessions") or not is_interactive():
-        return True
-    output.note("Restore the sessions? [Y/n]")
-    return sys.stdin.readline().strip().lower() in ("", "y", "yes")
 
 
 def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], output.Table]) -> None:

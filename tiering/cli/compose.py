@@ -28,7 +28,7 @@ def recover_compose(
     ] = None,
     timeline: Timeline = None,
     cluster: Cluster = "",
-    sessions: Sessions = True,
+    sessions: Sessions = False,
     approve: Approve = "",
     confirm: Confirm = "",
     abandon: Annotated[

@@ -66,14 +66,13 @@ def delete(
     from tiering.corrections import TooManyRows, api, build_condition
     from tiering.lifecycle.integrity import warn_if_diverged
     from tiering.lifecycle.planning import require_dataset
-    from tiering.stores.ledger.sql_settings import read_sql_settings
 
     if not where.strip():
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
     now = parse_time_option(at)
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset)
-        condition = build_condition(stores, target, where, now, read_sql_settings(stores.hot, stores.warm))
+        condition = build_condition(stores, target, where, now, api.choose_delete_times(stores, target, where))
         try:
             with output.progress(f"search {dataset}"):
                 selection = api.select_matching_rows(
@@ -213,7 +212,7 @@ def _show_update_preview(selected: SelectedUpdate, as_json: bool) -> None:
         [output.Table("the first values", ["key", "column", "old", "new"], values, keep_empty=True)] if values else []
     )
     document = _result_document(result, dry_run=True) | {"values": [value._asdict() for value in values]}
-    times = selected.search.settings.used
+    times = selected.search.times
     output.emit(document | asdict(times), as_json, _units_table("would be updated in", result), *tables)
     output.note(f"The SQL was evaluated with {times}.")
 
@@ -285,7 +284,7 @@ def _show_preview(condition: RowCondition, selection: SelectedRows, as_json: boo
     examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _result_document(result, dry_run=True) | {"examples": examples}
-    times = condition.settings.used
+    times = condition.times
     output.emit(document | asdict(times), as_json, _units_table("would be deleted from", result), *tables)
     output.note(f"The SQL was evaluated with {times}.")
 

@@ -40,7 +40,7 @@ def find_database_urls() -> tuple[SecretStr | None, SecretStr | None]:
     if is_interactive() and (url := _ask_for_url(offered_url)):
         with closing(Postgres(url, "your database").connect()):
             save_variables(ENV_FILE, {POSTGRES_VARIABLE: url.get_secret_value()})
-        output.note(f"Saved {POSTGRES_VARIABLE} in {ENV_FILE}. Keep that file out of version control.")
+        output.note(f"Saved {POSTGRES_VARIABLE} in {ENV_FILE}.")
         return url, None
     hint = f"Run `export {POSTGRES_VARIABLE}={EXAMPLE}`, and then try again."
     if offered_url and not is_interactive():

@@ -50,6 +50,17 @@ def run_due_backups(log: JobLog, as_json: bool) -> None:
     if not results:
         output.note("Nothing is due. To take a backup anyway, name a store, as in `tiering backup postgresql`.")
     output.exit_on_problems(log.problems)
+    if results:
+        output.exit_on_problems(_list_gaps(steps), output.DIFFERENCES)
+
+
+def _list_gaps(steps: BackupSteps) -> list[str]:
+    """Describe each server's newest backup that is incomplete."""
+    from tiering.backup import describe_gaps
+
+    listing = [listed for listed in steps.catalogue.list_backups() if listed.exists and listed.is_recoverable]
+    newest = {(listed.store, listed.source): listed for listed in sorted(listing, key=lambda listed: listed.backup_id)}
+    return [describe_gaps(entry) for entry in steps.catalogue.read_entries(list(newest.values())) if entry.gaps]
 
 
 def _run_job(log: JobLog, steps: BackupSteps, job: Deployment, run: Callable[[BackupSteps, Deployment], str]) -> str:

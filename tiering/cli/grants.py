@@ -18,7 +18,7 @@ def grants(as_json: Json = False) -> None:
         tiering grants > grants.sql
     """
     from tiering.onboarding import list_grants
-    from tiering.settings import load_url
+    from tiering.settings import configured_policies, load_url
 
-    script = "\n".join(list_grants(load_url(project.HOT_URL), project.find_policy_file()))
+    script = "\n".join(list_grants(load_url(project.HOT_URL), configured_policies()))
     output.emit_text({"script": script}, as_json, script)

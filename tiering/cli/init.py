@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json, PreviewAt, is_option_given, parse_time_option
 from tiering.context import load_policies
-from tiering.launch import PROJECT
+from tiering.model.policy_files import OWN_POLICIES
 from tiering.model.text import abbreviate, plural
 from tiering.policy.spans import parse_span
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tiering.onboarding import ExistingPolicy
     from tiering.onboarding.plan import DraftRequest
 
-DEFAULT_FILE = Path("policies.yaml")
+DEFAULT_AGE = "1y"
 
 
 def init(
@@ -32,7 +32,12 @@ def init(
     ] = None,
     older_than: Annotated[
         str | None,
-        typer.Option("--older-than", metavar="<age>", help="Move the rows that are this old, such as 90d or 6mo."),
+        typer.Option(
+            "--older-than",
+            metavar="<age>",
+            help=f"Move the rows that are this old, such as 90d or 6mo. The default is {DEFAULT_AGE}, or with --add-to "
+            "the age of the data class.",
+        ),
     ] = None,
     megabytes_min: Annotated[
         float, typer.Option("--min-mb", min=0, help="Ignore tables that are smaller than this many MB.")
@@ -60,7 +65,7 @@ def init(
     ] = None,
     file: Annotated[
         Path, typer.Option("--out", dir_okay=False, help="Write the drafted policy to this file.")
-    ] = DEFAULT_FILE,
+    ] = OWN_POLICIES,
     force: Annotated[
         bool,
         typer.Option("--force", help="Replace the file, unless that drops or redefines a dataset with moved rows."),
@@ -77,14 +82,6 @@ def init(
             "This option is needed if the policy file has several classes.",
         ),
     ] = None,
-    after: Annotated[
-        str,
-        typer.Option(
-            "--after",
-            metavar="<age>",
-            help="Without --older-than, move the rows that are this much older than the table's newest row.",
-        ),
-    ] = "1y",
     with_backups: Annotated[
         bool, typer.Option("--backups", help="Also draft backups, and a weekly drill that restores them.")
     ] = False,
@@ -101,8 +98,8 @@ def init(
     saves the answer in .env. See docs/handbook/first-table.md.
 
     With --older-than or --add-to, the named tables are added to an existing policy file, and the rest of that file is
-    kept. With either option, the exit code is 3 if a named table cannot be drafted, or if nothing can. With
-    --older-than alone, a table that is already in the file is drafted again, unless it has moved rows.
+    kept. With --older-than alone, a table that is already in the file is drafted again, unless it has moved rows.
+    The exit code is 3 if a named table cannot be drafted, or if nothing can.
 
     Examples:
         tiering init orders --older-than 90d
@@ -116,12 +113,10 @@ def init(
     from tiering.cli.init_report import DraftReport
     from tiering.onboarding import ExistingPolicy, inspect_databases
     from tiering.onboarding.plan import DraftRequest, MoveAge
-    from tiering.settings import LEDGER_HINT
+    from tiering.settings import BUILT_IN_POLICIES, LEDGER_HINT
 
     now = parse_time_option(at)
-    if older_than is not None and is_option_given(context, "after"):
-        raise typer.BadParameter("cannot be combined with --after", param_hint="--older-than")
-    age = MoveAge(parse_span(after)) if older_than is None else MoveAge(parse_span(older_than), is_calendar=True)
+    age = MoveAge(parse_span(DEFAULT_AGE if older_than is None else older_than))
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
     if with_backups and not (names or force or older_than) and (add_to or file).exists():
@@ -130,15 +125,17 @@ def init(
     existing = None
     if add_to:
         _check_addition(context, names)
-        existing = ExistingPolicy(add_to, data_class, age.span if age.is_calendar else None)
+        existing = ExistingPolicy(add_to, data_class, age.span if older_than else None)
     elif data_class is not None:
         raise typer.BadParameter("this option needs --add-to", param_hint="--class")
     elif file.exists() and not force:
-        if not (names and age.is_calendar):
+        if not (names and older_than):
             raise _file_exists_error(file, names)
         existing = ExistingPolicy(file, None, age.span)
     if existing:
         age = existing.age
+    elif not force:
+        _refuse_to_replace_built_in_policy(file)
     time_names = _parse_time_columns(time_columns or [], names or [])
     request = DraftRequest(
         age, names or (), int(megabytes_min * 1e6), zone, time_names, children or (), acknowledged or ()
@@ -154,7 +151,7 @@ def init(
     if existing:
         _add_datasets(existing, DraftReport(candidates, age, now, existing.policies.prices), with_backups, as_json)
         return
-    prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
+    prices = load_policies(BUILT_IN_POLICIES).prices
     _write_draft(file, DraftReport(candidates, age, now, prices), request, with_backups, as_json)
     if not postgres and any(candidate.is_ready for candidate in candidates):
         output.note(LEDGER_HINT)
@@ -175,8 +172,8 @@ def _add_backups(file: Path, as_json: bool) -> None:
 def _check_addition(context: typer.Context, names: list[str] | None) -> None:
     if not names:  # or the tables that the owner has removed from the draft would return
         raise typer.BadParameter("name the tables or collections to add", param_hint="--add-to")
-    if any(is_option_given(context, name) for name in ("file", "force", "after")):
-        raise typer.BadParameter("cannot be combined with --out, --force or --after", param_hint="--add-to")
+    if any(is_option_given(context, name) for name in ("file", "force")):
+        raise typer.BadParameter("cannot be combined with --out or --force", param_hint="--add-to")
     if is_option_given(context, "older_than") and is_option_given(context, "data_class"):
         raise typer.BadParameter("cannot be combined with --class, which has its own age", param_hint="--older-than")
 
@@ -187,16 +184,37 @@ def _file_exists_error(file: Path, names: list[str] | None) -> errors.BadArgumen
     return errors.BadArgument("write", str(file), "the file already exists", hint)
 
 
+def _refuse_to_replace_built_in_policy(file: Path) -> None:
+    """Raise BadArgument if a new `policies.yaml` would take the place of the built-in policy, which is in use."""
+    from tiering.cli import project
+    from tiering.settings import configured_policies, is_built_in_policy
+
+    current_file = configured_policies()
+    if file.resolve() != OWN_POLICIES.resolve() or project.has_variable(project.POLICIES):
+        return
+    if not (project.has_variable(project.HOT_URL) and is_built_in_policy(current_file)):
+        return
+    try:
+        installed = project.read_installed_datasets() or {}
+    except errors.TieringError:
+        return  # the inspection reports a server that does not answer
+    if any(dataset.name in installed for dataset in load_policies(current_file).datasets):
+        cause = "that file would replace the built-in policy, whose datasets are installed in your database"
+        hint = (
+            f"To add a table, copy {current_file} to {file}, and use --add-to and --class. To draft another file, name "
+            "it with --out."
+        )
+        raise errors.BadArgument("write", str(file), cause, hint)
+
+
 def _write_draft(file: Path, report: DraftReport, request: DraftRequest, with_backups: bool, as_json: bool) -> None:
-    from tiering.cli.project import find_policy_file
     from tiering.onboarding import require_moved_datasets_kept
     from tiering.onboarding.plan import draft_policy
 
     dataset_count = sum(len(candidate.family) for candidate in report.candidates if candidate.is_ready)
-    is_written = bool(dataset_count if request.has_new_defaults else report.candidates)
+    is_written = dataset_count > 0
     if is_written:
-        # Scripts that use the released forms overwrite scratch drafts, which no command reads.
-        if file.exists() and (request.has_new_defaults or file.resolve() == find_policy_file().resolve()):
+        if file.exists():
             require_moved_datasets_kept(file, report.candidates)
         _write_policy(file, draft_policy(report.candidates, report.age, report.now, report.prices))
         output.note(f"Wrote {file} with {plural(dataset_count, 'dataset')}.")
@@ -206,20 +224,16 @@ def _write_draft(file: Path, report: DraftReport, request: DraftRequest, with_ba
         output.emit(report.build_document(str(file) if is_written else None), as_json)
     elif report.candidates:
         report.print_summary(with_sizes=not request.names)
-    if is_written and not request.has_new_defaults:
-        output.note(
-            f"Ages count from each table's newest row. To count from today, use --older-than {report.age.span}."
-        )
     if not report.candidates:
         size = f"{request.size_bytes_min / 1e6:g} MB"
         output.note(f"No table or collection has {size} or more. Pass a table's name, or lower --min-mb.")
     elif not dataset_count:
-        output.note(f"Remove the obstacles, and run the command again{' with --force' if is_written else ''}.")
+        output.note("Remove the obstacles, and run the command again.")
     elif with_backups:
         _add_backups(file, as_json=False)
     else:
         output.note(_describe_next_step(file))
-    if request.has_new_defaults and not (is_written and _has_all_named(report, request)):
+    if not (is_written and _has_all_named(report, request)):
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -251,9 +265,9 @@ def _add_datasets(existing: ExistingPolicy, report: DraftReport, with_backups: b
 
 
 def _describe_next_step(file: Path, command: str = "tiering run") -> str:
-    from tiering.cli.project import find_policy_file
+    from tiering.settings import configured_policies
 
-    if file.resolve() == find_policy_file().resolve():
+    if file.resolve() == configured_policies().resolve():
         return f"Next: `{command}`"
     return f"Next: `export TIERING_POLICIES={shlex.quote(str(file))}`, and then `{command}`"
 

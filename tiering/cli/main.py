@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, NoReturn
 
+from tiering.config.libpq import ignore_client_times
+
 INTERRUPTED = 130
 RETRY_SECONDS = 0.01
 
@@ -96,6 +98,8 @@ class _WithoutPandas:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the `tiering` command with `arguments`, or with `sys.argv`, and exit the process with its exit code."""
     command = sys.argv[1] if arguments is None and sys.argv[1:] else ""  # another program's process is not ours to tune
+    if command:
+        ignore_client_times()
     if command == "query":
         sys.meta_path.insert(0, _WithoutPandas())
     if command == "status":

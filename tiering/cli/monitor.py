@@ -66,9 +66,22 @@ def monitor(
     """
     from tiering.monitor.api import Monitor
 
+    _create_missing_login()
     service = Monitor(output.note, listen, alerts, seconds=seconds or math.inf, extra_checks=list_deployment_checks())
     document = run_in_foreground(service)
     output.emit(document, as_json, output.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
+
+
+def _create_missing_login() -> None:
+    """Save a new login for the monitor in the project's `.env`. A container has none, and would lose it."""
+    import secrets
+
+    from tiering.config.env_file import save_variables
+    from tiering.settings import ENV_FILE, load_settings
+
+    if ENV_FILE.exists() and not load_settings().monitor_login:
+        save_variables(ENV_FILE, {"TIERING_MONITOR_LOGIN": f"tiering:{secrets.token_urlsafe(24)}"})
+        output.note(f"Saved a new login for the monitor in {ENV_FILE}: TIERING_MONITOR_LOGIN is user:password.")
 
 
 def health(

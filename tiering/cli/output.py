@@ -83,9 +83,7 @@ def print_error(error: BaseException, as_json: bool) -> None:
     """Print an error as one line on stderr. If `as_json` is true, also print it as JSON on stdout."""
     note(" ".join(str(error).split()))
     if as_json:
-        # Since the first release, scripts have seen a bad argument as NotFound.
-        kind = errors.NotFound if isinstance(error, errors.BadArgument) else type(error)
-        fields = {"type": kind.__name__, "message": str(error)}
+        fields = {"type": type(error).__name__, "message": str(error)}
         if isinstance(error, errors.TieringError):
             fields |= {"operation": error.operation, "subject": error.subject, "cause": error.cause}
             fields["hint"] = resolve_citations(error.hint)

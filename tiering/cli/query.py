@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tiering.cli import output, project
-from tiering.cli.common import Json, is_option_given, parse_time_option
+from tiering.cli import output
+from tiering.cli.common import Json, parse_time_option
 from tiering.context import open_current_stores
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ OUT_HELP = (
 )
 ENGINE_HELP = (
     "Choose the SQL engine. `auto` gives PostgreSQL's result, and uses the faster DuckDB where that is known to be the "
-    "same. The default is `auto` if the policy file has `defaults: 0.9`, and otherwise `duckdb`."
+    "same."
 )
 MEMORY_HELP = (
     "Use at most this much memory before spilling to disk. `auto` means a quarter of the machine's or container's "
@@ -39,7 +38,6 @@ TEMP_HELP = "If PostgreSQL runs the statement, create at most this many MB of te
 
 
 def query(
-    context: typer.Context,
     statement: Annotated[
         str,
         typer.Argument(metavar="SQL", help="The SELECT statement to run. Pass `-` to read the statement from stdin."),
@@ -58,7 +56,7 @@ def query(
         ),
     ] = False,
     bom: Annotated[bool, typer.Option("--bom", help="Start CSV and TSV with a byte order mark, for Excel.")] = False,
-    engine: Annotated[QueryEngine, typer.Option(help=ENGINE_HELP, show_default=False)] = QueryEngine.DUCKDB,
+    engine: Annotated[QueryEngine, typer.Option(help=ENGINE_HELP)] = QueryEngine.AUTO,
     temp_mb_max: Annotated[int, typer.Option("--max-temp-mb", min=1, help=TEMP_HELP)] = 1024,
     as_json: Json = False,
 ) -> None:
@@ -70,10 +68,10 @@ def query(
 
     The statement is evaluated in your database's time zone. The times in the result are printed in UTC.
 
-    With `--engine auto`, the result is PostgreSQL's. To see which engine runs a statement and why, put EXPLAIN before
-    it. With `--engine duckdb`, a warning says where the result may differ, and values such as a numeric NaN are NULL.
+    By default, the result is PostgreSQL's. To see which engine runs a statement and why, put EXPLAIN before it.
+    With `--engine duckdb`, the statement is DuckDB's SQL, and has DuckDB's meaning.
     With `--engine postgres`, your database runs the statement in a read-only transaction, and may call any function.
-    Only DuckDB can read MongoDB collections.
+    A statement on MongoDB collections is DuckDB's SQL. To join a collection with a table, pass `--engine duckdb`.
 
     In CSV and TSV files, Tiering puts an apostrophe before any text that a spreadsheet would run as a formula. Pass
     --raw if a program or `tiering load` will read the exported CSV or TSV file. See docs/handbook/queries.md.
@@ -81,21 +79,15 @@ def query(
     Examples:
         tiering query "SELECT shop_id, sum(total) FROM orders GROUP BY 1"
         tiering query "SELECT * FROM orders" --out orders.parquet
-        tiering query "SELECT age(min(placed_at)) FROM orders" --engine auto
+        tiering query "SELECT age(min(placed_at)) FROM orders"
     """
     from tiering.query import open_spool
 
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
-        if not is_option_given(context, "engine"):
-            engine = stores.policies.defaults.query_engine
         answer, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
         result = answer.rows
-        words = set(re.findall(r"[\w$]+", text.lower()))
-        for names, warning in project.describe_removed_datasets(stores):
-            if any(name.lower() in words for name in names):
-                warnings.append(warning)
         extra: dict[str, Any] = {"engine": answer.engine, "engine_reason": answer.reason}
         if warnings:
             extra["warnings"] = warnings
@@ -115,7 +107,7 @@ def _run_query(
     If `spool` is given, DuckDB writes the rows to that temporary file. PostgreSQL always returns them in memory.
     """
     from tiering.query import QueryOptions, run_query
-    from tiering.stores.ledger.sql_settings import read_sql_settings
+    from tiering.stores.postgres.time_settings import fetch_database_times
 
     warnings: list[str] = []
     with output.progress("reading") as advance:
@@ -123,8 +115,8 @@ def _run_query(
         def progress(place: str, count: int) -> None:
             advance(count, place)
 
-        settings = read_sql_settings(stores.hot, stores.warm)
-        options = QueryOptions(parse_time_option(None), warnings.append, progress, memory, temp_mb_max, settings)
+        times = fetch_database_times(stores.hot)
+        options = QueryOptions(parse_time_option(None), warnings.append, progress, memory, temp_mb_max, times)
         answer = run_query(stores, text, engine, options, spool)
     return answer, list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, is_option_given, parse_time_option
+from tiering.cli.common import Cluster, Json, Sessions, actor, is_option_given, parse_time_option
 from tiering.cli.embedded import DEFAULT_DIRECTORY, REDUNDANT_REPORTS, Directory, show_progress
 from tiering.cli.reconcile import reconciled_tables
 from tiering.cli.startup import describe_addresses, start_platform
@@ -40,7 +40,7 @@ def rebuild(
         ),
     ] = None,
     cluster: Cluster = "",
-    sessions: Sessions = True,
+    sessions: Sessions = False,
     start: Annotated[
         bool, typer.Option(help="Start Prefect, the schedules, and WAL and oplog archiving when the data is restored.")
     ] = True,
@@ -66,8 +66,6 @@ def rebuild(
     """
     target = None if to == "latest" else parse_time_option(to, "--to")
     from tiering.erasure.api import reapply_erasures
-    from tiering.model.backup import StoreName
-    from tiering.model.recovery import SESSIONS_WARNING
     from tiering.recovery import open_machine, plan_rebuild, run_rebuild
 
     with show_progress(REDUNDANT_REPORTS) as report:
@@ -75,12 +73,7 @@ def rebuild(
         if is_option_given(context, "sessions"):
             machine = replace(machine, with_sessions=sessions)
         plan = plan_rebuild(machine, target)
-    if machine.with_sessions and any(step.store is StoreName.REDIS for step in plan.steps):
-        output.note(f"Warning: {SESSIONS_WARNING}")
-        machine = replace(machine, with_sessions=dry_run or confirm_sessions(context))
-    if not dry_run:
-        with show_progress(REDUNDANT_REPORTS) as report:  # a new spinner, because one would draw over the question
-            machine = replace(machine, report=report)
+        if not dry_run:
             begin = partial(start_platform, directory, report) if start else None
             result = run_rebuild(machine, plan, actor(), reapply_erasures, begin)
     notes = plan.notes if dry_run else plan.notes + result.warnings

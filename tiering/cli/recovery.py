@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, Sessions, actor, confirm_sessions, parse_time_option, run_in_foreground
+from tiering.cli.common import Cluster, Json, Sessions, actor, parse_time_option, run_in_foreground
 from tiering.cli.jobs import is_delivered, open_job_log
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
@@ -172,7 +171,6 @@ def _drill_tables(report: DrillReport, title: str) -> list[output.Table]:
 
 
 def recover(
-    context: typer.Context,
     to: Target = "",
     into: Annotated[
         list[str] | None,
@@ -184,7 +182,7 @@ def recover(
     ] = None,
     timeline: Timeline = None,
     cluster: Cluster = "",
-    sessions: Sessions = True,
+    sessions: Sessions = False,
     approve: Approve = "",
     confirm: Confirm = "",
     finish: Annotated[
@@ -231,8 +229,6 @@ def recover(
     plan = api.plan_recovery(to, destinations, timeline, cluster, sessions)
     output.note(plan.markdown)
     require_approval(plan, approve, confirm)
-    if plan.revives_sessions:
-        plan = replace(plan, with_sessions=confirm_sessions(context))
     show_outcome(api.run_recovery(destinations, plan, approve, actor(), reapply_erasures), as_json)
 
 
@@ -256,6 +252,7 @@ def show_outcome(outcome: RecoveryOutcome, as_json: bool, *, must_be_finished: b
     if outcome.failures or (must_be_finished and outcome.unfinished):
         raise typer.Exit(output.FAILED)
     if outcome.loss:
+        output.note(f"The data was {outcome.loss}.")
         raise typer.Exit(output.DIFFERENCES)
 
 

@@ -103,7 +103,7 @@ def failover(
     Run this command on a host that can reach the servers of the new region. A failover needs neither the old region nor
     Prefect. If the failover is interrupted, anyone can resume it with the same confirmation phrase. The last step runs
     `tiering reconcile` in the new region. The exit code is 3 if --dry-run finds that a failover is not possible now.
-    With `defaults: 0.9`, it is also 3 after a failover that may have lost rows or writes. See docs/optional/regions.md.
+    It is also 3 after a failover that may have lost rows or writes. See docs/optional/regions.md.
 
     Examples:
         tiering failover --to us-west-2 --dry-run
@@ -131,7 +131,6 @@ def failback(
 
 
 def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.context import load_policies
     from tiering.regions import plan_switch, read_region_policy, run_switch
     from tiering.settings import load_settings
 
@@ -152,7 +151,7 @@ def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: 
     output.emit(result, as_json, steps, reached, *(reconciled_tables(result.reconciled) if result.reconciled else ()))
     if result.uncounted:
         output.note(describe_uncounted(result.old, result.uncounted))
-    if not result.is_lossless and load_policies(settings.policies).defaults.strict_exit_codes:
+    if not result.is_lossless:
         raise typer.Exit(output.DIFFERENCES)
 
 

@@ -168,6 +168,8 @@ def _run_repair(request: RepairRequest, *, asks: bool, as_json: bool) -> None:
             report = opened.apply(datetime.now(UTC), actor())
         _show_report(report, (), opened.read_flagged_keys(), as_json, is_plan=False)
     output.exit_on_problems([f"{name}: {problem}" for name, problem in report.problems.items()])
+    if report.omissions:  # the verdict has named them
+        raise typer.Exit(output.DIFFERENCES)
 
 
 @contextmanager

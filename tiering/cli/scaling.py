@@ -73,8 +73,9 @@ def apply(
     rows = []
     if to is not None:
         cluster = scaling.open_scaled_store(settings, Scaled.REDIS)
-        document = {"before": scaling.scale_to(cluster, to, now, output.note), "nodes": to}
-        rows.append(("Redis Cluster", document["before"], to))
+        before = scaling.scale_to(cluster, to, now, output.note)
+        document["redis"] = {"before": before, "nodes": to}
+        rows.append(("Redis Cluster", before, to))
     if replicas is not None:
         before = scaling.scale_to(scaling.open_scaled_store(settings, Scaled.POSTGRESQL), replicas, now, output.note)
         document["postgresql"] = {"before": before, "nodes": replicas}
@@ -93,12 +94,8 @@ def _show_status(as_json: bool, with_nodes: bool = False) -> None:
 
 
 def _emit_statuses(redis: Any, postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
-    """Print the scaling status of Redis and PostgreSQL.
-
-    In JSON output, the Redis fields are at the top level, for compatibility with earlier releases.
-    """
     tables = [*_redis_tables(redis, with_nodes), *_postgres_tables(postgres, with_nodes)]
-    output.emit((output.plain(redis) or {}) | {"postgresql": output.plain(postgres)}, as_json, *tables)
+    output.emit({"redis": output.plain(redis), "postgresql": output.plain(postgres)}, as_json, *tables)
 
 
 def _redis_tables(status: Any, with_nodes: bool) -> list[output.Table]:

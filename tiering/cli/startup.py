@@ -61,7 +61,7 @@ def up(
 
     The command creates the Prefect deployments, and writes the settings to `.env` in the current directory. You can
     safely run the command again at any time. The command waits until every background service and worker responds, and
-    warns about any that do not. With `defaults: 0.9` in the policy, the exit code is then 1.
+    exits with 1 if any does not.
 
     If you have set a server's TIERING_*_URL yourself, in the environment or in `.env`, Tiering uses your server and
     does not start its own. If PREFECT_API_URL points to your own Prefect server, the flows are deployed there.
@@ -87,8 +87,6 @@ def up(
         problems = startup.wait_for_services(directory, report)
     from deployments.runtime import bringup, summary
     from tiering.backup import warn_about_backup_location
-    from tiering.context import load_policies
-    from tiering.settings import configured_policies
 
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
     output.note(summary.next_steps(directory, stop))
@@ -98,7 +96,7 @@ def up(
     if as_json:
         pages = {"ui": bringup.ui_url(directory), "monitor": bringup.monitor_url(directory)}
         output.emit({**pages, "directory": directory.resolve(), "seconds": timings, "not_answering": problems}, as_json)
-    if problems and not foreground and load_policies(configured_policies()).defaults.strict_exit_codes:
+    if problems and not foreground:
         raise typer.Exit(output.FAILED)  # what has started keeps running, and the supervisor is there to retry
     if foreground:
         sys.stdout.flush()
@@ -135,8 +133,8 @@ def systemd_unit(
     output.emit_text(document, as_json, text.rstrip("\n"))
     if names:
         output.note(
-            f"These variables are set in this shell, but not in .env: {', '.join(names)}. Write them to "
-            f"{systemd.ENVIRONMENT_FILE}."
+            f"These variables are set in this shell, but the services would lack them: {', '.join(names)}. Write those "
+            f"that Tiering needs to {systemd.ENVIRONMENT_FILE}, and let only root read that file."
         )
 
 

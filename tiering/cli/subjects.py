@@ -12,7 +12,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from tiering.cli.lifecycle.transitions import ACCEPTED_TRANSITIONS
+from tiering.cli.lifecycle.transitions import SHOWN_TRANSITIONS
 from tiering.errors import TieringError
 
 OPTIONS = ("--dataset", "--store")
@@ -61,7 +61,7 @@ class SubjectCommand(TyperCommand):
         argument_count = len(self._arguments)
         if self.name == "run":  # its only argument is optional, but is one of a few words
             has_fixed_arguments = True
-            if len(arguments) == 1 and arguments[0] not in ACCEPTED_TRANSITIONS and _is_dataset(arguments[0]):
+            if len(arguments) == 1 and arguments[0] not in SHOWN_TRANSITIONS and _is_dataset(arguments[0]):
                 argument_count = 0
         if len(unused_options) == 1 and has_fixed_arguments and len(arguments) == argument_count + 1:
             option_words += [*unused_options, arguments.pop()]
@@ -86,11 +86,11 @@ class SubjectCommand(TyperCommand):
 
 
 def _is_dataset(name: str) -> bool:
-    from tiering.cli.project import find_policy_file
     from tiering.context import load_policies
+    from tiering.settings import configured_policies
 
     try:
-        return load_policies(find_policy_file()).dataset(name) is not None
+        return load_policies(configured_policies()).dataset(name) is not None
     except TieringError:
         return False
 

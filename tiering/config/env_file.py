@@ -6,6 +6,8 @@ import functools
 import io
 import os
 import re
+import shlex
+import stat
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,9 +17,13 @@ from dotenv.parser import parse_stream
 from pydantic import BaseModel, SecretStr
 
 from tiering.config import prefect_api
+from tiering.config.git_ignore import keep_out_of_git
 from tiering.errors import SettingsError
 from tiering.model.secret import LiveSecret
-from tiering.process.files import replace_file, sync_directory
+from tiering.process.files import give_to_project_owner, replace_file, sync_directory
+
+_SECRET = re.compile(r"^\w*(KEY|LOGIN|AUTH|TOKEN|PASSWORD|CONNECTION_STRING|NOTIFY|PING)\w*=|://[^/]*:[^/]*@|password=")
+"""Matches a line of `.env` whose name or URL shows that it has a secret."""
 
 
 @dataclass(eq=False)
@@ -33,13 +39,21 @@ class EnvFile:
         return self.read_all().get(name, default)
 
     def read_all(self) -> dict[str, str]:
-        """Return all non-empty variables in the `.env` file, rereading the file if it has changed."""
+        """Return all non-empty variables in the `.env` file, rereading the file if it has changed.
+
+        Raises:
+            SettingsError: The file exists, and this account has never been able to read it.
+        """
         try:
-            stat = self.file.stat()
-            if self.seen != (version := (stat.st_ino, stat.st_mtime_ns)):
+            status = self.file.stat()
+            if self.seen != (version := (status.st_ino, status.st_mtime_ns)):
                 lines = dotenv_values(self.file, encoding="utf-8")
                 self.values = {key.upper(): value for key, value in lines.items() if value}
                 self.seen = version
+        except PermissionError:
+            if self.seen == (0, 0) and os.path.exists(self.file):
+                hint = f"Run the command as the file's owner, or run `sudo chown $USER {shlex.quote(str(self.file))}`."
+                raise SettingsError("read", str(self.file), "this account may not read the file", hint) from None
         except OSError, UnicodeDecodeError:
             pass
         return self.values
@@ -98,7 +112,7 @@ def save_variables(file: Path, variables: Mapping[str, str]) -> None:
     """Set variables in a `.env` file, and keep its other lines. Only its owner can read a file of Tiering's own.
 
     Raises:
-        SettingsError: The file cannot be read or written, or a value cannot be quoted.
+        SettingsError: The file cannot be read or written, a value cannot be quoted, or a secret would not be private.
     """
     new_lines = []
     for name, value in variables.items():
@@ -115,16 +129,35 @@ def save_variables(file: Path, variables: Mapping[str, str]) -> None:
         if text and not text.endswith("\n"):
             text += "\n"
         names = [entry.key.upper() for entry in entries if entry.key]
-        with replace_file(target) as stream:
-            if not all(name.startswith(("TIERING_", "PREFECT_")) for name in names):
-                _copy_permissions(target, stream.fileno())  # an application reads the file too, maybe as another user
-            stream.write((text + "".join(new_lines)).encode())
-        sync_directory(target.parent)
+        # An application reads the file too, maybe as another user.
+        is_shared = not all(name.startswith(("TIERING_", "PREFECT_")) for name in names)
+        has_secret = any(map(_SECRET.search, new_lines))
+        if has_secret and is_shared and target.stat().st_mode & stat.S_IROTH:
+            hint = f"Run `chmod 600 {shlex.quote(str(file))}`, or use 640 if your application reads it through a group."
+            raise SettingsError("save a secret in", str(file), "every account can read the file", hint)
+        write_env_file(target, text + "".join(new_lines), has_new_secret=has_secret, keeps_mode=is_shared)
     except UnicodeDecodeError:
         raise SettingsError("read", str(file), "the file is not UTF-8", "Save it as UTF-8, and try again.") from None
     except OSError as exc:
         hint = f"Run the command in a directory that you can write to, or export {' and '.join(variables)} yourself."
         raise SettingsError("write", str(file), exc.strerror or "failed", hint) from None
+
+
+def write_env_file(file: Path, text: str, *, has_new_secret: bool = True, keeps_mode: bool = False) -> None:
+    """Replace a `.env` file with one that has the same owner, that only the owner can read, and that Git ignores.
+
+    Raises:
+        SettingsError: Git tracks the file.
+        OSError: The file cannot be written.
+    """
+    if has_new_secret:
+        keep_out_of_git(file)
+    with replace_file(file) as stream:
+        give_to_project_owner(Path(stream.name), file)
+        if keeps_mode:
+            _copy_permissions(file, stream.fileno())
+        stream.write(text.encode())
+    sync_directory(file.parent)
 
 
 def _copy_permissions(file: Path, descriptor: int) -> None:

@@ -1,6 +1,6 @@
 """Make connections to local and cluster-internal servers bypass the HTTP proxy that is set in the environment.
 
-httpx, botocore, urllib, websockets and DuckDB would otherwise send even loopback traffic to the proxy. This module sets
+httpx, botocore, urllib and websockets would otherwise send even loopback traffic to the proxy. This module sets
 `no_proxy`, because all of them obey that variable, even inside Prefect and in child processes.
 """
 

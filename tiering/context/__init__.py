@@ -92,18 +92,28 @@ def open_current_stores() -> Iterator[Stores]:
     if (current_stores := _current_stores.get()) is not None:
         yield current_stores
         return
-    from tiering.settings import load_settings
+    from tiering.settings import load_settings, read_variables
     from tiering.stores.opening import open_stores
+    from tiering.upgrade.readers.shipped_policy import require_same_policy
 
     settings = load_settings()
+    lines, exported = read_variables()
     pool = _idle_stores.get()
     policies = load_policies(settings.policies)
     with pool.borrow(settings, policies) if pool else open_stores(settings, policies) as stores:
+        require_same_policy(lines | exported, settings.policies, functools.partial(_has_ledger_setting, stores))
         token = _current_stores.set(stores)
         try:
             yield stores
         finally:
             _current_stores.reset(token)
+
+
+def _has_ledger_setting(stores: Stores, name: str) -> bool:
+    from tiering.stores.ledger.installation import has_setting
+
+    with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
+        return has_setting(connection, name)
 
 
 @contextmanager

@@ -2,7 +2,6 @@ from .condition import DocumentCondition as DocumentCondition
 from .condition import RowCondition as RowCondition
 from .condition import TooManyRows as TooManyRows
 from .condition import build_condition as build_condition
-from .plan import SkippedRows as SkippedRows
 from .repeat import repeat_delete as repeat_delete
 from .stores.mongo import raw_id as raw_id
 from .stores.postgres import row_hash as row_hash

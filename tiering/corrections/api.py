@@ -20,7 +20,7 @@ from tiering.corrections.children import delete_children, require_whole_family
 from tiering.corrections.condition import RowCondition
 from tiering.corrections.plan import Deleted, KeyFinder
 from tiering.corrections.surviving_parents import require_no_surviving_parent
-from tiering.corrections.unfinished import close_deletes, running_delete
+from tiering.corrections.unfinished import close_deletes, find_open_deletes, running_delete
 from tiering.corrections.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import (
@@ -28,22 +28,23 @@ from tiering.lifecycle import (
     Operation,
     UnitSelection,
     begin_operation,
-    invalidate_cache,
     read_holds,
 )
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_all_readable
-from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.schema import record_layout
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import format_time, plural
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+from tiering.model.unfinished import ALL_TIME, TimeSpan
 from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ExpiryDetails
 from tiering.stores.ledger.records import UnitRecord, is_same_copy
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 ROUNDS = 8
 """The maximum number of attempts to delete from a time range whose rows keep changing or moving."""
@@ -65,6 +66,7 @@ class SelectedRows:
             visible again if the application deletes the hot row meanwhile.
         identity: The condition as text. A delete that stops halfway is reported as unfinished until a delete with the
             same text finishes. It is empty for scheduled deletes, which the next run continues anyway.
+        times: The time zone and date style with which the condition is evaluated.
     """
 
     dataset: Dataset
@@ -76,6 +78,12 @@ class SelectedRows:
     recheck: Callable[[Unit, Set[bytes]], bool] | None = None
     had_late_rows: bool = False
     identity: str = ""
+    times: TimeSettings = TIERING_TIMES
+
+    @property
+    def changed_span(self) -> TimeSpan:
+        """The smallest range of time that covers the time ranges with selected rows."""
+        return (plan.span_of(self.keys) if self.keys else None) or ALL_TIME
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Count the selected rows of each time range. If `counts` is given, report those numbers of changed rows
@@ -135,6 +143,19 @@ def select_rows(
     return selection
 
 
+def choose_delete_times(stores: Stores, dataset: Dataset, condition: str) -> TimeSettings:
+    """Return the time zone and date style for a user's condition.
+
+    These are the database's, except that an interrupted delete continues with those it began with.
+    """
+    with stores.warm.transaction("delete from", dataset.name, read_only=True) as connection:
+        deletes = find_open_deletes(connection, dataset, condition.strip())
+    for work in deletes:
+        if work.times:
+            return work.times
+    return fetch_database_times(stores.hot)
+
+
 def select_matching_rows(
     condition: RowCondition, rows_max: int | None = None, *, with_children: bool = False
 ) -> SelectedRows:
@@ -148,7 +169,7 @@ def select_matching_rows(
     if not with_children:
         require_no_surviving_parent(condition.stores, condition.dataset, selection.keys, condition.now)
     # A later round only keeps keys that were selected here, so rows that are inserted meanwhile must not stop it.
-    return replace(selection, find=condition.find_keys, identity=condition.text.strip())
+    return replace(selection, find=condition.find_keys, identity=condition.text.strip(), times=condition.times)
 
 
 def find_rows(stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)) -> SelectedRows:
@@ -231,8 +252,6 @@ def delete(
         for member in dataset.family:
             lifecycle.finish_interrupted_moves(stores, member, now, actor)
         if not selection.keys:
-            if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
-                invalidate_cache(stores)  # an earlier delete may have been killed just before it did
             if selection.identity:
                 with stores.warm.transaction("delete from", dataset.name) as connection:
                     close_deletes(connection, dataset, selection.identity)
@@ -242,7 +261,7 @@ def delete(
             deletion_effects_of(member).prepare(stores, member, read_layout)
         number = number or draw_correction_number(stores)
         request = CorrectionRequest(stores, dataset, number, now, actor, reason, read_layout, expiry or ExpiryDetails())
-        with running_delete(stores, dataset, number, selection.identity):
+        with running_delete(stores, dataset, number, selection.identity, selection.times, selection.changed_span):
             counts = _delete_in_rounds(request, selection, progress)
             with stores.warm.transaction("delete from", dataset.name) as connection:
                 summary = {"delete": request.number, "rows": counts.total(), "reason": reason}

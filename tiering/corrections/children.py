@@ -129,6 +129,7 @@ def find_child_keys(
     joins = f"{CHUNK_TABLE} AS {quote_identifier(child.name)}"
     bounds = [span_condition(child, span)]
     same_times = []
+    parents = {}
     member = child
     with stores.hot.transaction("find parent of", child.name, read_only=True) as connection:
         while member.name != ancestor.name and (parent := member.parent):
@@ -138,13 +139,14 @@ def find_child_keys(
             same_time = columns_equal(member.name, [member.time_column], parent.name, [parent.time_column])
             same_times.append(same_time.as_string(connection))
             bounds.append(span_condition(parent, span))
+            parents[parent.name] = parent
             member = parent
     ancestor_values = key_expressions(stores, ancestor)
     # The times tell apart parents whose key was used again. In the join, they would mislead the planner's estimates.
     values = [" AND ".join(same_times), *ancestor_values, *key_expressions(stores, child)]
     statement = f"SELECT {', '.join(values)} FROM {joins} WHERE {' AND '.join(bounds)}"
     keys = []
-    for chunk in query_by_chunks(stores, child, statement, QueryOptions(now, log.warning)):
+    for chunk in query_by_chunks(stores, child, statement, QueryOptions(now, log.warning, aliases=parents)):
         for batch in chunk.to_batches():
             has_same_time, *columns = batch.columns
             ancestor_lines = encode_keys(columns[: len(ancestor_values)])

@@ -5,15 +5,14 @@ PostgreSQL evaluates the condition for a table, and DuckDB evaluates it for Mong
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cache, cached_property
+from functools import cache
 from typing import Any, ClassVar, override
 
 import pyarrow as pa
@@ -22,18 +21,25 @@ from tiering import errors
 from tiering.corrections.plan import SelectedKeys, Span, table_time
 from tiering.corrections.stores.postgres import count_hot_matches, row_hash
 from tiering.lifecycle.schema import read_layout
-from tiering.model import EXACT_COLUMN, Dataset, Kind
+from tiering.model import EXACT_COLUMN, Dataset
 from tiering.model.table_time import time_axis, time_literal
 from tiering.model.text import plural
-from tiering.model.time_settings import TIERING_SQL, TIERING_TIMES, SqlSettings, TimeSettings
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+from tiering.model.unfinished import Staleness
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
-from tiering.query import AmbiguousId, QueryOptions, describe_unlisted, quote_identifier
+from tiering.query import (
+    AmbiguousId,
+    QueryOptions,
+    UncomparableValues,
+    list_tiered_tables,
+    quote_identifier,
+    quote_literal,
+)
 from tiering.query.api import query
 from tiering.query.plan import BadQuery, InexactTimes
-from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
+from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
-from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy_text import encode_rows
 from tiering.stores.postgres.time_settings import FIXED_TEXT
@@ -66,14 +72,14 @@ class RowCondition(ABC):
     """A SQL WHERE condition that selects the rows to delete or update in a dataset.
 
     If the search needs a file that is in S3 Deep Archive, a restore of that file is requested at the time `now`. For a
-    condition written by a user, `settings` must be the time zone and date style that the user expects.
+    condition written by a user, `times` must be the time zone and date style that the user expects.
     """
 
     stores: Stores
     dataset: Dataset
     text: str
     now: datetime
-    settings: SqlSettings = field(default=TIERING_SQL, kw_only=True)
+    times: TimeSettings = field(default=TIERING_TIMES, kw_only=True)
     _warn: Callable[[str], None] = field(default_factory=lambda: cache(log.warning), init=False, compare=False)
     """Each warning is logged once, although the condition is evaluated several times."""
 
@@ -111,13 +117,14 @@ def span_condition(dataset: Dataset, span: Span) -> str:
 
 
 def build_condition(
-    stores: Stores, dataset: Dataset, text: str, now: datetime, settings: SqlSettings = TIERING_SQL
+    stores: Stores, dataset: Dataset, text: str, now: datetime, times: TimeSettings = TIERING_TIMES
 ) -> RowCondition:
     """Wrap the text of a WHERE clause in a `TableCondition` for a table, or in a `DocumentCondition` for a
     collection.
     """
+    stores = stores.tolerating(dataset, Staleness.DELETE)
     condition_class = TableCondition if dataset in list_tiered_tables(stores) else DocumentCondition
-    return condition_class(stores, dataset, text, now, settings=settings)
+    return condition_class(stores, dataset, text, now, times=times)
 
 
 class TableCondition(RowCondition):
@@ -128,21 +135,16 @@ class TableCondition(RowCondition):
         return self._read_keys(self._query_at_most(self._key_expressions(), span, rows_max))
 
     def _key_expressions(self) -> list[str]:
-        return key_expressions(self.stores, self.dataset, self.settings.used)
+        return key_expressions(self.stores, self.dataset, self.times)
 
     @override
     def _span_condition(self, span: Span) -> str:
         axis = time_axis(self.dataset)
-        if self.settings.used.is_utc or not axis.is_native:
+        if self.times.is_utc or not axis.is_native:
             return span_condition(self.dataset, span)
         # A `timestamptz` would be compared with a date or a timestamp in the user's zone. Untyped text is not shifted.
         time = f"{quote_identifier(self.dataset.name)}.{self._time_column}"
         return f"{time} >= '{axis.bound(span[0])}' AND {time} < '{axis.bound(span[1])}'"
-
-    @property
-    def _user_expressions(self) -> list[str]:
-        """The SQL expressions that the user has written besides the condition, such as the new values of an update."""
-        return []
 
     def _query_at_most(self, expressions: Sequence[str], span: Span | None, rows_max: int | None) -> list[pa.Table]:
         """Run the query for the matching rows, but raise TooManyRows as soon as more than `rows_max` rows are found."""
@@ -153,7 +155,7 @@ class TableCondition(RowCondition):
         if not _SUBQUERY.search(self.text):
             self._query(expressions, span, "AND false")  # this reads no row, and raises unless the text is valid
             selection = self._from_clause(span)
-            hot_count = count_hot_matches(self.stores.hot, self.dataset, selection, rows_max + 1, self.settings.used)
+            hot_count = count_hot_matches(self.stores.hot, self.dataset, selection, rows_max + 1, self.times)
             if hot_count > rows_max:
                 raise too_many_rows_error(self.operation, self.dataset, rows_max)
         chunks = self._query(expressions, span, f"LIMIT {rows_max + 1:d}", rows_max + 1)
@@ -173,7 +175,9 @@ class TableCondition(RowCondition):
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
         names = [column.name for column in read_layout(self.stores, self.dataset).live]
         texts = [f"left({quote_identifier(name)}::text, {SAMPLE_CHARACTERS_MAX})" for name in names]
-        return [dict(zip(names, row, strict=True)) for row in self._query_first_rows(texts, count, span)]
+        # The preview shows every column as it is stored. The search has checked those that the condition uses.
+        preview = replace(self, stores=self.stores.tolerating(self.dataset, *Staleness))
+        return [dict(zip(names, row, strict=True)) for row in preview._query_first_rows(texts, count, span)]
 
     def _query_first_rows(self, expressions: Sequence[str], count: int, span: Span | None) -> list[tuple[Any, ...]]:
         chunks = self._query(expressions, span, f"ORDER BY 1 LIMIT {count:d}")
@@ -192,8 +196,7 @@ class TableCondition(RowCondition):
         checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
         rows = f"{CHUNK_TABLE} AS {self._from_clause(span)}"
         statement = f"SELECT {checked_micros}, {', '.join(expressions)} FROM {rows} {ending}"
-        user_select = f"SELECT {', '.join(self._user_expressions)} FROM {CHUNK_TABLE} AS {self._from_clause(None)}"
-        options = QueryOptions(self.now, self._warn, settings=self.settings, user_select=user_select)
+        options = QueryOptions(self.now, self._warn, times=self.times)
         try:
             return query_by_chunks(self.stores, self.dataset, statement, options, rows_enough)
         except BadQuery as exc:
@@ -248,90 +251,44 @@ class DocumentCondition(RowCondition):
 
     @override
     def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
-        self._require_no_collation()
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         condition_type = f"typeof(CASE WHEN true THEN\n{self.text}\nEND)"
-        expressions = [condition_type, f"epoch_us({self._time_column})", "_id", EXACT_COLUMN]
+        # With `_exact` in the result, the time is not checked unless the condition uses it (plan/field_uses.py).
+        expressions = [condition_type, self._time_column, "_id", EXACT_COLUMN]
         select_list = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(expressions))
         limit = "" if rows_max is None else f" LIMIT {rows_max + 1:d}"
         table = self._query(f"SELECT {select_list} FROM {self._from_clause(span)}{limit}")
         if table.num_rows and (kind := table.column(0)[0].as_py()) != "BOOLEAN":
             hint = "Write a comparison, such as symbol = 'AAPL'."
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
-        self._require_exact(table.column(3))
-        if self._unlisted_warning:
-            self._warn(self._unlisted_warning)
         if rows_max is not None and table.num_rows > rows_max:
             raise too_many_rows_error(self.operation, self.dataset, rows_max)
         return (
             (id_key(parse_id(id_text)), _time_of_micros(at))
             for batch in table.to_batches(10_000)
-            for at, id_text in zip(batch[1].to_pylist(), batch[2].to_pylist(), strict=True)
+            for at, id_text in zip(batch[1].cast(pa.int64()).to_pylist(), batch[2].to_pylist(), strict=True)
         )
-
-    @cached_property
-    def _unlisted_warning(self) -> str:
-        return describe_unlisted(self.stores, f"SELECT 1 FROM {self._from_clause(None)}", self.settings)
-
-    def _require_no_collation(self) -> None:
-        """Raise BadQuery if the condition uses a text field without COLLATE, but the collection has a collation.
-
-        SQL would compare the text byte by byte, unlike MongoDB.
-        """
-        words = set(re.findall(r"\w+", re.sub(r"'[^']*'", "", self.text.lower())))
-        names = [
-            f.name for f in self.dataset.fields if f.kind in (Kind.TEXT, Kind.EXACT_TEXT) and f.name.lower() in words
-        ]
-        if names and "collate" not in words and read_collation(self.stores.hot_documents, self.dataset.hot_collection):
-            cause = (
-                f"the collection has a default collation, which SQL does not apply to {names[0]}, so the condition "
-                "could select other documents than in MongoDB"
-            )
-            hint = (
-                f"Specify the comparison: `{names[0]} COLLATE NOCASE` ignores case, and `COLLATE C` compares bytes. "
-                "Or use `access.delete` of the Python client."
-            )
-            raise BadQuery("delete from", self.dataset.name, cause, hint)
-
-    def _require_exact(self, exact: pa.ChunkedArray) -> None:
-        """Raise BadQuery if the condition uses a field with values that queries show as NULL, such as NaN.
-
-        `exact` is the `_exact` column of the selected rows. That column holds the values that do not fit their column's
-        type.
-        """
-        names = {name for text in exact.drop_null().unique().to_pylist() for name in json.loads(text)}
-        words = self.text.lower()
-        for name in sorted(names - {self.dataset.time_column}) if EXACT_COLUMN not in words else ():
-            if re.search(rf"(?<!\w){re.escape(name.lower())}(?!\w)", words):
-                cause = (
-                    f"some values of {name} do not fit the column's type in a query (NaN, for example), so the "
-                    "condition would treat them as NULL"
-                )
-                hint = (
-                    f"To keep those rows, add `AND {EXACT_COLUMN} IS NULL` to the condition. To select them, test the "
-                    f"column {EXACT_COLUMN}, which holds such values."
-                )
-                raise BadQuery("delete from", self.dataset.name, cause, hint)
 
     @override
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
-        rows = f"SELECT * FROM {self._from_clause(span)} ORDER BY {self._time_column} LIMIT {count:d}"
-        statement = f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}"
+        dataset = self.dataset
+        texts = ["_id"]
+        for name in (dataset.time_column, *(item.name for item in dataset.fields)):
+            column = quote_identifier(name)
+            texts.append(f"coalesce({column}::VARCHAR, {EXACT_COLUMN} ->> {quote_literal(name)}) COLLATE C AS {column}")
+        time = f"{quote_identifier(dataset.name)}.{self._time_column}"
+        statement = f"SELECT {', '.join(texts)} FROM {self._from_clause(span)} ORDER BY {time} LIMIT {count:d}"
         # The search has already given the condition's warnings. Those of our own casts would only mislead.
-        return list(
-            query(self.stores, statement, now=self.now, warn=lambda _: None, settings=self.settings).to_pylist()
-        )
+        return list(query(self.stores, statement, now=self.now, warn=lambda _: None, times=self.times).to_pylist())
 
     def _query(self, statement: str) -> pa.Table:
         try:
-            return query(
-                self.stores, statement, now=self.now, warn=self._warn, settings=self.settings, needs_exact_times=True
-            )
+            return query(self.stores, statement, now=self.now, warn=self._warn, times=self.times, is_strict=True)
         except InexactTimes as exc:
             raise BadQuery(
                 "delete from", self.dataset.name, "the condition could select the wrong documents", exc.hint
             ) from exc
-        except AmbiguousId as exc:
+        except (AmbiguousId, UncomparableValues) as exc:
             raise BadQuery("delete from", self.dataset.name, exc.cause, exc.hint) from exc
         except BadQuery as exc:
             cause = exc.cause.partition("LINE ")[0].strip()  # it quotes our statement

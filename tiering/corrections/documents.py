@@ -8,7 +8,7 @@ newest: cold, warm, hot. Only the newest version is saved for an undo.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 
@@ -38,6 +38,7 @@ from tiering.lifecycle.documents import (
     without_ids,
     write_document_file,
 )
+from tiering.lifecycle.integrity import open_checked
 from tiering.lifecycle.lake import is_deep_archived, require_readable
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
@@ -46,7 +47,7 @@ from tiering.model.document_location import Side
 from tiering.model.document_time import Filter, TimeField
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.policy.spans import overlaps_any, unit_bounds
-from tiering.query import connect_to_files, map_errors, open_engine, quote_literal, reported_name
+from tiering.query import add_lake_files, map_errors, open_engine, quote_literal, reported_name
 from tiering.stores.bson.batches import RawBatch, document_digests, document_keys
 from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.id_texts import comparable_texts, is_among
@@ -54,6 +55,7 @@ from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import format_id, parse_id
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger import takeover
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import list_superseded, put_superseded
 from tiering.stores.ledger.units import read_units
@@ -161,14 +163,18 @@ class DocumentDeletion(DeletionEffects):
             len(_filter_by_unit(context.dataset, context.unit, batch)) for batch in _find_by_ids(warm, target.keys)
         ):
             return None
-        context = context.with_record(context.advance_and_commit(State.COPIED, target=warm.collection))
+        # Documents that the range has lost stay in its count, so that `fsck` still finds the loss. Until the removal is
+        # over, the move records only those, for the recount after a crash.
+        lost_count = max(0, old_copy.row_count - warm.count(context.unit))
+        record = context.advance_and_commit(State.COPIED, target=warm.collection, row_count=lost_count)
+        context = context.with_record(record)
         with (
             hold_lease(context),
             context.stores.warm.transaction("delete from", str(context.unit)) as connection,
         ):
             require_no_hold(context, connection, "delete from")  # they go now, not at the commit
             count = _remove_warm_documents(context, connection, target)
-        return context.mark_verified(row_count=warm.count(context.unit)), count
+        return context.mark_verified(row_count=warm.count(context.unit) + lost_count), count
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Record the new location and size of the time range. If no documents remain, remove its record instead."""
@@ -178,10 +184,9 @@ class DocumentDeletion(DeletionEffects):
         """Delete the selected warm and hot documents that have not changed, saving them for an undo. Return their
         number.
         """
-        count = _remove_warm_documents(context, connection, target)
+        with _count_removals(context, connection, [target.unit] if target.record else []):
+            count = _remove_warm_documents(context, connection, target)
         hot = hot_collection_of(context)
-        if target.record:
-            _recount_warm_unit(context, connection, target.unit)
         for batch in _find_by_ids(hot, target.keys):
             if _copy_to_trash(context, unchanged_batch := _unchanged_documents(batch, target)):
                 count += hot.documents.remove_unchanged(hot.collection, unchanged_batch)
@@ -243,7 +248,7 @@ def _exclude_newer_ids(stores: Stores, dataset: Dataset, records: Sequence[UnitR
     for record in (record for record in records if record.tier is Tier.COLD):
         with (
             suppress(errors.NotFound, errors.CorruptCopy, errors.InDeepArchive),  # the search skips such a file too
-            stores.objects.open(stores.key(record.location)) as file,
+            open_checked(stores, LiveObject.of_unit(record)) as file,
         ):
             for bounds in read_bounds(file, ID_COLUMN):
                 greatest_id = max(greatest_id, bounds[1] if bounds else _AFTER_ALL_HEX)
@@ -333,14 +338,12 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
         other_units = {Unit(context.dataset.name, *unit_bounds(at, context.dataset.unit)) for at in times if at}
         for unit in other_units:
             require_no_hold(context.with_record(replace(context.record, unit=unit)), connection, "delete from")
-        for old_versions in (_filter_by_ids(in_unit, hot_ids), strays):
-            if len(old_versions):
+        with _count_removals(context, connection, other_units):
+            for old_versions in filter(len, (_filter_by_ids(in_unit, hot_ids), strays)):
                 warm.documents.remove_unchanged(warm.collection, old_versions)
                 if find_unchanged_keys(warm, document_keys(old_versions), old_versions):
                     cause = "another transaction has locked the older versions of the selected documents"
                     raise errors.CommitConflict("delete from", context.unit.name, cause, RUN_AGAIN_HINT)
-        for unit in other_units:
-            _recount_warm_unit(context, connection, unit)
         if _copy_to_trash(
             context,
             unchanged_batch := _unchanged_documents(without_ids(in_unit, hot_ids), target),
@@ -349,11 +352,18 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
     return count
 
 
-def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:
-    for record in read_units(connection, unit.dataset, unit.begin, fingerprints=False):
-        if record.tier is Tier.WARM:
-            count = warm_collection_of(context).count(record.unit)
-            takeover.recount_unit(connection, record.unit, count, context.record.change)
+@contextmanager
+def _count_removals(context: MoveContext, connection: Connection, units: Iterable[Unit]) -> Iterator[None]:
+    """Subtract the warm documents that the block removes from the recorded counts. An earlier loss stays in them."""
+    warm = warm_collection_of(context)
+    lost_counts = {}
+    for unit in units:
+        for record in read_units(connection, unit.dataset, unit.begin, fingerprints=False):
+            if record.tier is Tier.WARM:
+                lost_counts[record.unit] = max(0, record.row_count - warm.count(record.unit))
+    yield
+    for unit, lost_count in lost_counts.items():
+        takeover.recount_unit(connection, unit, warm.count(unit) + lost_count, context.record.change)
 
 
 def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:
@@ -366,7 +376,7 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
     by_name = {reported_name(record.location): record.unit for record in cold}
     ids_by_unit = dict[Unit, list[bytes]]()
     with open_engine(stores, "512MB", 2) as engine, map_errors("search", cold[0].unit.dataset):
-        connect_to_files(engine, stores.objects, locations)
+        add_lake_files(engine, stores, map(LiveObject.of_unit, cold))
         wanted = comparable_texts(pa.array(map(format_id, keys), pa.string()))
         engine.register("wanted", pa.table({"_id": wanted}))
         quoted_locations = ", ".join(map(quote_literal, locations))

@@ -18,7 +18,7 @@ from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, TimeFormat, Unit
 from tiering.stores.ledger.columns import known_columns, without_timeline
 from tiering.stores.ledger.move_details import CorrectionDetails
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 
@@ -73,6 +73,7 @@ class RowEffects(RewriteEffects, Protocol):
 class DeletionEffects(RowEffects, Protocol):
     """The steps that delete rows from a table or a collection, and that undo the delete."""
 
+    kind: MoveKind = MoveKind.DELETE
     operation: str = "delete from"
     action: str = "delete"
     noun: str = "a delete"

@@ -81,14 +81,20 @@ class TableDeletion(DeletionEffects):
     def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
         """Do nothing. Unlike a MongoDB document, a row that is written again always contains all its columns."""
 
-    def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
+    def prepare(
+        self,
+        stores: Stores,
+        dataset: Dataset,
+        read_layout: Callable[[Dataset], ColumnLayout],
+        operation: str = "delete from",
+    ) -> None:
         """Add any new columns of the application's table to Tiering's own tables, and check that rows can be
         deleted.
         """
         install_dataset(stores, dataset)
         require_deletable(stores, dataset)
         # The condition has seen the values from before a migration, so it may have selected other rows.
-        require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), "delete from")
+        require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), operation)
         read_layout(dataset)
 
     def locate_trash(self, context: MoveContext) -> tuple[TrashStore, str]:
@@ -299,8 +305,8 @@ def _rewrite_warm_unit(
     if parts is None:
         return None
     stage, row_count, deleted_count = parts
-    if row_count:  # rows that the old copy has lost stay in the count, so that `fsck` still finds the loss
-        row_count = max(row_count, old_copy.row_count - deleted_count)
+    # Rows that the old copy has lost stay in the count, so that `fsck` still finds the loss.
+    row_count = max(row_count, old_copy.row_count - deleted_count)
     analyze_stage(stage)
     context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
     all_rows = fingerprint_stored_rows(context, warm_relation(context, context.stored_columns()))

@@ -108,7 +108,12 @@ def undo_selected(
         for dataset in reversed(datasets):
             moves = [move for move in selected_moves if move.unit.startswith(f"{dataset.name}/")]
             if moves and (selection.since or not all(move.update for move in moves)):  # an update has its own record
-                undo.begin(dataset.root, selected_moves, is_one_unit=selection.unit is not None)
+                undo.begin(
+                    dataset.root,
+                    selected_moves,
+                    is_one_unit=selection.unit is not None,
+                    has_rounds=bool(selection.since),
+                )
             while moves:
                 outcomes = _undo_round(undo, dataset, moves, now, actor, reason, progress_bar, selection.suppress)
                 results += outcomes

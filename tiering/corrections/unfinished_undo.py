@@ -7,9 +7,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from tiering import errors
+from tiering.corrections.plan import span_of
 from tiering.lifecycle import UndoableMove
 from tiering.model import Dataset, Transition
-from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.unfinished import ALL_TIME, UnfinishedWork, WorkKind
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.unfinished import close_work, open_work, read_open_work
 from tiering.stores.opening import Stores
@@ -32,8 +33,8 @@ class RunningUndo:
     has_failures: bool = False
     new_work: list[UnfinishedWork] = field(default_factory=list)
 
-    def begin(self, root: Dataset, moves: Sequence[UndoableMove], *, is_one_unit: bool) -> None:
-        """Record that the undo of these changes of a family has begun."""
+    def begin(self, root: Dataset, moves: Sequence[UndoableMove], *, is_one_unit: bool, has_rounds: bool) -> None:
+        """Record that the undo of these changes of a family has begun. With `has_rounds`, more may follow."""
         kind = WorkKind.UNDO_MOVE
         if all(move.delete for move in moves):
             kind = WorkKind.UNDO_DELETE
@@ -41,7 +42,14 @@ class RunningUndo:
             kind = WorkKind.UNDO_EXPIRY
         number = (moves[0].delete or 0) if len({move.delete for move in moves}) == 1 else 0
         move_ids = tuple(move.move_id for move in moves) if is_one_unit else ()
-        work = UnfinishedWork(kind, root.name, number, arguments=self.arguments, move_ids=move_ids)
+        # The undo of a plain move changes no answer.
+        changing_ids = [
+            m.move_id for m in moves if has_rounds or m.transition in (Transition.CORRECTION, Transition.EXPIRE)
+        ]
+        names = {member.name for member in root.family}
+        units = [move.unit for move in self.stores.ledger.read_moves(changing_ids) if move.unit.dataset in names]
+        span = (span_of(units) or ALL_TIME) if units else None
+        work = UnfinishedWork(kind, root.name, number, arguments=self.arguments, move_ids=move_ids, span=span)
         with self.stores.warm.transaction("undo", root.name) as connection:
             open_work(connection, work, Lock.UNDO.format(self.arguments))
         self.new_work.append(work)

@@ -21,8 +21,6 @@ from .install.lock import PLATFORMS as PLATFORMS
 from .install.lock import PackageLock as PackageLock
 from .install.lock import current_platform as current_platform
 from .install.lock import read_lock as read_lock
-from .migration.secantus import needs_backup as needs_backup
-from .migration.secantus import record_backup as record_backup
 from .ports import is_port_free as is_port_free
 from .ports import reclaim_port as reclaim_port
 from .postgres import DATABASES as DATABASES

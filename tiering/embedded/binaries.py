@@ -81,26 +81,6 @@ def find_on_system(name: str) -> Path | None:
     return next(candidates, None)
 
 
-def find_secantus() -> Path:
-    """Return the path of SecantusDB, the MongoDB-compatible server that earlier releases used.
-
-    It has no wheel for Python 3.14, so it is usually in another environment, and found on PATH.
-    Raises StackError if it is not installed.
-    """
-    if program := find_script("secantusd-py") or next(_programs_on_path("secantusd-py"), None):
-        return program
-    hint = (
-        "It needs an older Python. Run `uv tool install --python '>=3.11,<3.14' secantusdb==0.7.0b3` "
-        "(`pip install uv` installs uv), and add the directory that `uv tool dir --bin` prints to PATH."
-    )
-    raise StackError(
-        "find",
-        "SecantusDB",
-        "its program secantusd-py is not on PATH, but is needed to read the documents of an earlier release",
-        hint,
-    )
-
-
 def read_version(program: Path) -> tuple[str, tuple[int, ...]]:
     """Run a server's program to learn its product and version, such as `("PostgreSQL", (18, 6))`.
 

@@ -7,13 +7,12 @@ from collections.abc import Iterable, Mapping
 from itertools import count
 from pathlib import Path
 
-from tiering.compat.shipped_policy import RELEASE_VARIABLE
+from tiering.config.env_file import write_env_file
 from tiering.embedded.state import env_line, write_private
 from tiering.model.buckets import names_azure
 from tiering.settings import read_text, read_variables
 
 BACKUP_KEY = "TIERING_BACKUP_KEY"
-DATABASE_URL = "TIERING_HOT_PG_URL"
 
 
 def is_embedded_url(url: str, port: int | None) -> bool:
@@ -58,8 +57,6 @@ def update_env(
     is_on_azure = any(name == "TIERING_BACKUP_BUCKET" and names_azure(line) for name, line in lines)
     if "TIERING_BACKUP_S3_URL" in set_names or is_on_azure:
         updates.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
-    if set_names & {RELEASE_VARIABLE, DATABASE_URL} or DATABASE_URL not in updates:
-        updates.pop(RELEASE_VARIABLE, None)  # the database may be older than the stack
     if BACKUP_KEY in set_names and not is_key_changing:
         # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
         updates.pop(BACKUP_KEY, None)
@@ -68,4 +65,4 @@ def update_env(
         for name, line in lines
         if name not in updates and not (name in stale and is_embedded_url(line, stale[name]))
     ]
-    write_private(file, "\n".join([*kept_lines, *(env_line(name, value) for name, value in updates.items())]) + "\n")
+    write_env_file(file, "\n".join([*kept_lines, *(env_line(name, value) for name, value in updates.items())]) + "\n")

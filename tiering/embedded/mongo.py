@@ -59,6 +59,7 @@ class EmbeddedMongo:
         self.port_names = (name,)
         self._directory = state.directory / name
         self.key_file = self._directory / "members.key"
+        self.parameters = dict(PARAMETERS)
 
     def url(self, database: str) -> str:
         """Build the URL of a database, password included."""
@@ -96,7 +97,7 @@ class EmbeddedMongo:
         arguments += ["--oplogSize", "990", "--oplogMinRetentionHours", str(OPLOG_HOURS)]
         # Journal files are preallocated, two at every start, and have 100 MB each by default.
         arguments += ["--wiredTigerEngineConfigString", "log=(file_max=16MB)"]
-        arguments += [f"--setParameter={name}={value}" for name, value in PARAMETERS.items()]
+        arguments += [f"--setParameter={name}={value}" for name, value in self.parameters.items()]
         log = self._state.directory / "logs" / f"{self.name}.log"
         return [ServerCommand(self.name, arguments, log, bare_environment(self._state.directory), self._directory)]
 

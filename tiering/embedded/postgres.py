@@ -25,6 +25,7 @@ from tiering.embedded.processes import (
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import ProgramOrigin, StackState, write_private
 from tiering.stores.postgres.restore_settings import STACK_FOLDER, remove_restore_settings
+from tiering.upgrade.stack.leftovers import REASSIGN_TO_PREFECT
 
 USER = "tiering"
 PREFECT = "prefect"
@@ -66,17 +67,6 @@ log_timezone = 'UTC'
 log_line_prefix = '%m [%p] %a '
 log_lock_waits = on
 """
-
-# The first release created Prefect's tables, sequences and types under the role `tiering`.
-REASSIGN_TO_PREFECT = """\
-DO $$ DECLARE command text; BEGIN
-  FOR command IN
-    SELECT format('ALTER TABLE %s OWNER TO prefect', oid::regclass) FROM pg_class
-    WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p', 'v', 'm') AND relowner <> 'prefect'::regrole
-    UNION ALL SELECT format('ALTER TYPE %s OWNER TO prefect', oid::regtype) FROM pg_type
-    WHERE typnamespace = 'public'::regnamespace AND typtype = 'e' AND typowner <> 'prefect'::regrole
-  LOOP EXECUTE command; END LOOP;
-END $$"""
 
 
 class EmbeddedPostgres:

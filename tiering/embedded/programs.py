@@ -8,7 +8,6 @@ data, and only if the download is unavailable or TIERING_SERVERS_PREFER_PATH is 
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Collection
 from pathlib import Path
 
@@ -17,8 +16,8 @@ from tiering.embedded.errors import StackError, Unavailable
 from tiering.embedded.install import find_installed, install_servers
 from tiering.embedded.install.conda import pip_command
 from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
-from tiering.embedded.writers import detect_writer
 from tiering.settings import load_server_settings
+from tiering.upgrade.stack.writers import detect_writer, find_unrecorded_program
 
 EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod", "s3": "weed"}
 
@@ -74,8 +73,7 @@ def choose_program(
     program = _describe_program(pinned_path, ProgramOrigin.WHEEL if service == "s3" else ProgramOrigin.CONDA)
     if writer is None or can_open_data(program, writer):
         return program
-    # Released versions preferred PATH, and left no record of where the program was.
-    path_program = None if state.program(service) else shutil.which(EXECUTABLES[service])
+    path_program = find_unrecorded_program(state, service, EXECUTABLES[service])
     earlier_path = path_program or (writer.path if os.access(writer.path, os.X_OK) else None)
     if earlier_path:
         program = _describe_program(Path(earlier_path), ProgramOrigin.PATH if path_program else writer.origin)

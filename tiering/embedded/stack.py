@@ -17,12 +17,10 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from tiering.embedded.binaries import find_secantus
 from tiering.embedded.env_file import find_redirected_urls, save_copy, update_env
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.external_services import PORT_NAMES, URL_VARIABLES
 from tiering.embedded.install import check_cpu
-from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
 from tiering.embedded.mongo import EmbeddedMongo
 from tiering.embedded.ports import is_port_free, is_port_open
 from tiering.embedded.postgres import EmbeddedPostgres
@@ -45,6 +43,7 @@ from tiering.embedded.s3 import BUCKETS, REGION, EmbeddedS3
 from tiering.embedded.service import EmbeddedService
 from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
 from tiering.settings import Settings
+from tiering.upgrade.stack.secantusdb import check_migration, is_unfinished, migrate
 
 STOP_SECONDS_MAX = 20.0
 SUPERVISOR_SECONDS_MAX = 150.0
@@ -160,8 +159,8 @@ class Stack:
         }
         if "mongo" in programs and programs["mongo"].origin is ProgramOrigin.CONDA:
             check_cpu()
-        if "mongo" in programs and needs_migration(self.state):
-            find_secantus()
+        if "mongo" in programs:
+            check_migration(self.state)
         return {
             name: program
             for name, program in programs.items()
@@ -360,7 +359,7 @@ class Stack:
             more: additional variables to write.
             given: the services for which the user provides their own server. Their URLs are not written.
         """
-        variables = self.variables() | self.state.initial_variables() | dict(more or {})
+        variables = self.variables() | dict(more or {})
         for service in given:
             for name in URL_VARIABLES[service]:
                 variables.pop(name, None)

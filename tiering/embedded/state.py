@@ -19,7 +19,6 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from tiering.compat.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 from tiering.config.env_file import format_env_line
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
@@ -115,20 +114,11 @@ class StackState:
         with self._edit_section("secrets") as passwords:
             return str(passwords.setdefault(name, generate_key()))
 
-    def initial_variables(self) -> dict[str, str]:
-        """Return the settings that were fixed when the directory was created. Their values depend on the release that
-        created it.
-        """
-        return dict(self._read("initial"))
-
     def copy_secrets(self, other: StackState) -> None:
-        """Copy the passwords and initial settings from the primary region's servers, which these servers replicate.
+        """Copy the passwords from the primary region's servers, which these servers replicate.
 
         If a password differs from the current password, start a rotation to it.
         """
-        with self._edit_section("initial") as variables:
-            variables.clear()
-            variables.update(other.initial_variables())
         for name, value in other._read("secrets").items():
             with self._edit_section("secrets") as passwords:
                 is_same = passwords.setdefault(name, value) == value
@@ -288,9 +278,12 @@ class StackState:
         try:
             return dict(json.loads(self._file.read_text()))
         except FileNotFoundError:
-            return {"ports": {}, "secrets": {}, "processes": {}, "initial": {RELEASE_VARIABLE: CURRENT_RELEASE}}
+            return {"ports": {}, "secrets": {}, "processes": {}, "version": 2}
 
     def _save(self, record: dict[str, Any]) -> None:
+        # The directory is often inside a project, and its passwords and data must not be committed with it.
+        if not (ignore_file := self.directory / ".gitignore").exists():
+            write_private(ignore_file, "*\n")
         write_private(self._file, json.dumps(record, indent=1) + "\n")
 
 

@@ -36,6 +36,8 @@ COLUMNS_WITH_NUMBERS = frozenset(
         "tiering.table_evidence.state",
         "tiering.trash.field_ids",
         "tiering.unit.fingerprint",
+        "tiering.unit_version.checksum",
+        "tiering.unit_version.child_rows",
         "tiering.validation_result.result",
     }
 )

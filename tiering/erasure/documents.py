@@ -12,7 +12,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
 
 from tiering import errors
 from tiering.erasure.holds import require_no_hold
@@ -136,11 +138,12 @@ class DocumentErasure:
                 require_no_hold(stores, ledger, dataset, [*begins, None], grid)
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
-                removed_count = erasure_mongo.remove_documents(
-                    by_side[location.side], location.collection, column, item.person, time_field(dataset), spared_ranges
-                )
-                if location.collection == f"warm_{dataset.name}":
-                    _recount_warm_units(stores, dataset, by_side[location.side], location.collection, begins)
+                documents = by_side[location.side]
+                warm_begins = begins if location.collection == f"warm_{dataset.name}" else []
+                with _count_removals(stores, dataset, documents, location.collection, warm_begins):
+                    removed_count = erasure_mongo.remove_documents(
+                        documents, location.collection, column, item.person, time_field(dataset), spared_ranges
+                    )
                 recount_rehydrated(ledger, location.collection, removed_count)
                 erasure_ledger.record_outcome(
                     ledger, erasures[item.person].erasure_id, item.place, {"removed": removed_count}
@@ -166,14 +169,22 @@ def _dataset_collections(stores: Stores, documents: MongoDatabase, dataset: Data
     return [name for name in documents.collections() if name in names]
 
 
-def _recount_warm_units(
+@contextmanager
+def _count_removals(
     stores: Stores, dataset: Dataset, documents: MongoDatabase, collection: str, begins: Sequence[datetime]
-) -> None:
-    """Recount the documents of the given warm time ranges, and remove the records of ranges that are now empty."""
+) -> Iterator[None]:
+    """Subtract the documents that the block removes from the counts of warm time ranges, and forget the empty ones.
+
+    Documents that a range has lost before stay in its count, so that `fsck` still finds the loss.
+    """
+    count_between = partial(documents.count, collection, time_field(dataset))
+    lost_counts = {}
     for begin in begins:
         record = stores.ledger.unit(dataset.name, begin)
-        if record is None or record.tier is not Tier.WARM:
-            continue
-        count = documents.count(collection, time_field(dataset), record.unit.begin, record.unit.end)
-        with stores.warm.transaction("count", str(record.unit)) as connection:
-            recount_unit(connection, record.unit, count, ERASURE)
+        if record and record.tier is Tier.WARM:
+            lost_counts[record.unit] = max(0, record.row_count - count_between(record.unit.begin, record.unit.end))
+    yield
+    for unit, lost_count in lost_counts.items():
+        count = count_between(unit.begin, unit.end) + lost_count
+        with stores.warm.transaction("count", str(unit)) as connection:
+            recount_unit(connection, unit, count, ERASURE)

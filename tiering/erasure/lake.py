@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import IO, cast
+from typing import IO
 
 from tiering import errors
 from tiering.erasure.holds import require_no_hold
@@ -26,6 +26,7 @@ from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.lifecycle import kind_of
 from tiering.lifecycle.compliance import add_compliance_records
+from tiering.lifecycle.integrity import open_checked, report_damage
 from tiering.lifecycle.lake import (
     FileRewrite,
     follow_lake,
@@ -35,13 +36,14 @@ from tiering.lifecycle.lake import (
     verify_new_file,
     write_lake_file,
 )
-from tiering.lifecycle.plan import ErasedObjects
+from tiering.lifecycle.plan import ErasedObjects, FindingCode
 from tiering.model import Dataset, Tier
 from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.model.versions import ERASURE
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger import erasures as erasure_ledger
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import TrashStore, UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
@@ -88,9 +90,11 @@ def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]
     """
     with ExitStack() as stack:
         try:
-            # Use the raw file: the buffer's read-ahead would also download the columns between the wanted ones.
-            buffered = cast(io.BufferedReader, stack.enter_context(objects.open(key)))
-            file = cast(IO[bytes], buffered.raw)
+            with objects.open(key) as unchecked:  # a directory's `stat` would read the whole file
+                lake_object = LiveObject(
+                    key.split("/")[1], None, objects.location(key), unchecked.seek(0, io.SEEK_END), ""
+                )
+            file = stack.enter_context(open_checked(stores, lake_object, objects))
         except errors.NotFound:
             version = next((v for v in objects.versions_of(key) if not v.is_delete_marker), None)
             if version is None:
@@ -133,6 +137,7 @@ def find_person_rows(
             # Refuse a damaged live object now. Its rewrite would fail too, but only after the erasure has changed the
             # superseded copy from which the object could be repaired.
             if counts and location not in trash_locations and _is_damaged(stores.objects, key):
+                report_damage(stores, location, FindingCode.WRONG_HASH)
                 raise errors.CorruptCopy(
                     "search", location, "the Parquet file on S3 is damaged: its content differs from what was written"
                 )

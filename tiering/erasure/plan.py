@@ -27,6 +27,7 @@ from tiering.model.subjects import (
     hex_bytes,
 )
 from tiering.model.text import one_line, plural
+from tiering.upgrade.readers.released_artifacts import QUARANTINE_SAMPLES
 
 SHORT_NAME_BYTES_MAX = 5
 """A user ID of up to this many bytes counts as short, meaning that it can appear in unrelated data by chance.
@@ -60,7 +61,7 @@ OUT_OF_REACH = (
     "the directories that a recovery has moved aside (DIR.before-TIME), until they are deleted",
     "the collections of an unfinished restore of MongoDB (tiering_restore.*); erase again after it has ended",
     "the database that `tiering adopt` copies from, which is never changed and is not copied from again",
-    "sample rows in the Prefect artifacts of earlier releases' quarantines, until their flow runs are deleted",
+    QUARANTINE_SAMPLES,
     "journals on the applications' machines (TIERING_JOURNAL_DIR), until they are flushed or deleted",
     "copies outside the datasets that triggers, functions, subscribers or applications have made",
     "deleted objects that the storage provider can still restore (soft delete), until its retention ends",

@@ -35,11 +35,14 @@ from tiering.model import Dataset, State
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.subjects import SubjectColumn
 from tiering.model.table_time import on_clock
+from tiering.model.unfinished import TimeSpan, UnfinishedWork, WorkKind, enclose_spans
 from tiering.policy.spans import due_time, unit_bounds
+from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import TrashRecord, TrashStore
 from tiering.stores.ledger.trash import set_reclaimed
+from tiering.stores.ledger.unfinished import close_erasure_work, open_work
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
 
@@ -202,6 +205,9 @@ def run_rounds(
         for attempt in retrying:
             with attempt:
                 _run_round(stores, plans, locator, erasures, now, actor)
+                with stores.warm.transaction("note", "erasure") as connection:
+                    for erasure in erasures.values():
+                        close_erasure_work(connection, erasure.erasure_id)
 
                 # Only a reapplied erasure has `until`. No search for traces follows it, so the next search must scan
                 # the tables in full.
@@ -237,6 +243,25 @@ def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasureP
             )
 
 
+def _refuse_reads(stores: Stores, plans: ErasurePlans, locator: RowLocator, erasures: RunningErasures) -> None:
+    """Make reads fail in the moved time ranges that have the people's rows, which are erased one after another."""
+    spans: dict[tuple[str, int], list[TimeSpan]] = defaultdict(list)
+    for column in locator.survey.columns:
+        dataset = column.dataset
+        if not dataset.is_tiered or not (places := erasable_places(plans, column)):
+            continue
+        units = {record.unit.begin: record.unit for record in stores.ledger.units(dataset.name, fingerprints=False)}
+        for item in places:
+            for begin in units.keys() & item.counts.keys():
+                spans[dataset.root.name, erasures[item.person].erasure_id].append((begin, units[begin].end))
+    with stores.warm.transaction("note", "erasure") as connection:
+        for erasure in erasures.values():
+            close_erasure_work(connection, erasure.erasure_id)  # a killed run has left the ranges that it found
+        for (name, number), unit_spans in spans.items():
+            work = UnfinishedWork(WorkKind.ERASURE, name, number, span=enclose_spans(*unit_spans))
+            open_work(connection, work, str(Lock.ERASE))
+
+
 def _run_round(
     stores: Stores, plans: ErasurePlans, locator: RowLocator, erasures: RunningErasures, now: datetime, actor: str
 ) -> None:
@@ -252,6 +277,7 @@ def _run_round(
             if place["store"] == "lake" and place["state"] == "FOUND":
                 unpurged[place["dataset"]][person] = erasure
 
+    are_reads_refused = False
     for column in locator.survey.columns:
         dataset = column.dataset
         places = erasable_places(plans, column)
@@ -259,6 +285,10 @@ def _run_round(
         if places and dataset.is_tiered:
             lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
             _require_retired_sources(stores, dataset)
+        # Not earlier, so that reads go on while the erasure waits for a move and has changed nothing.
+        if places and not are_reads_refused:
+            _refuse_reads(stores, plans, locator, erasures)
+            are_reads_refused = True
         # A locked object spares its unit only for the people who have rows in it.
         by_blocked_units = defaultdict(list)
         for item in places:

@@ -190,9 +190,8 @@ def _rebuild_warm_unit(
         after = postgres_fingerprint.fingerprint(connection, identifier(stage), columns, dataset.key)
         require_equal_fingerprints(str(unit), before - erased_part, after)
 
-        row_count = after.row_count
-        if row_count:  # rows that the old table has lost stay in the count, so that `fsck` still finds the loss
-            row_count = max(row_count, record.row_count - erased_part.row_count)
+        # Rows that the old table has lost stay in the count, so that `fsck` still finds the loss.
+        row_count = max(after.row_count, record.row_count - erased_part.row_count)
         _swap_warm_table(stores, connection, dataset, record, stage, row_count, _trash_name(unit, erasures))
         details = {
             "before": _fingerprint_digest(before),

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.access import PLAIN_KEY_TYPES, CacheClient, affected_keys, row_key
-from tiering.lifecycle import invalidate_cache
+from tiering.lifecycle import invalidate_cache, invalidate_if_killed
 from tiering.model import Dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -57,14 +57,17 @@ class ChangedKeys:
 def invalidate_on_exit(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys]:
     """Yield a ChangedKeys, and invalidate the cache keys recorded in it when the `with` block ends.
 
-    This happens even if the block fails, because its commit may have succeeded.
+    This happens even if the block fails, because its commit may have succeeded. If the process is killed, the
+    whole cache is invalidated.
     """
     changed = ChangedKeys(dataset, ROWS_MAX if stores.heat.url else 0)  # applications may have a Redis all the same
-    try:
-        yield changed
-    finally:
-        if changed.keys is None or (changed.keys and not _delete_keys(stores, list(changed.keys))):
-            invalidate_cache(stores)
+    with invalidate_if_killed(stores) as cancel:
+        try:
+            yield changed
+        finally:
+            if changed.keys is None or (changed.keys and not _delete_keys(stores, list(changed.keys))):
+                invalidate_cache(stores)
+            cancel()
 
 
 def primary_key(connection: Connection, table: str) -> list[str]:

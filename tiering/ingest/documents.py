@@ -26,6 +26,7 @@ from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.conflicts import put_resolutions
+from tiering.stores.mongo.validator import has_own_validator, require_valid
 from tiering.stores.opening import Stores
 
 BATCH_DOCUMENTS = 500
@@ -84,7 +85,9 @@ def write_documents(
                 _allow_replacement(stores, dataset, [batch.document(row) for row in indexes if ids[row] in existing])
                 to_write = batch.take(np.array(indexes))
                 changed_keys.add(("_id",), (unpack_documents(bytes(raw))[0] for raw in to_write.documents()))
-                hot.documents.put(hot.collection, to_write)
+                if bypasses := has_own_validator(hot.documents, hot.collection):
+                    require_valid(hot.documents, hot.collection, to_write)
+                hot.documents.put(hot.collection, to_write, bypasses=bypasses)
                 written += len(indexes)
     return written
 
@@ -92,9 +95,9 @@ def write_documents(
 def _allow_replacement(stores: Stores, dataset: Dataset, documents: Sequence[bytes]) -> None:
     """Record that these documents completely replace their older versions in the warm or cold tier.
 
-    Otherwise a field that exists only in the older version would be reported as a conflict.
+    Otherwise they would be conflicts.
     """
-    if documents and dataset.late == "complete":
+    if documents and dataset.late != "replace":
         with stores.warm.transaction("replace documents of", dataset.name) as connection:
             put_resolutions(connection, dataset.name, map(whole_digest, documents))
 

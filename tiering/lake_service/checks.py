@@ -9,30 +9,38 @@ from __future__ import annotations
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
+from datetime import datetime
+from typing import NoReturn
 
+from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
-from tiering import errors
 from tiering.lake_service.plan.statements import CountRows, SliceScan
 from tiering.lake_service.plan.wire import Refusal, SqlState
+from tiering.lifecycle.api import require_dataset
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.schema import (
     ColumnLayout,
-    describe_changes,
-    describe_unfinished,
-    inspect_table,
-    is_altered,
+    PlannedRead,
+    list_stale_values,
     read_change_state,
     read_layout,
+    read_present_state,
+    refuse_stale_rows,
+    require_in_step,
 )
 from tiering.model import ColdRows, Column, Dataset, Tier, Unit
 from tiering.model.migration import MigrationState
+from tiering.model.unfinished import Staleness
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.ledger.trash import find_superseded_file
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.lake_server import read_token
+
+UNFINISHED = "unfinished"
+"""What a view sends instead of a file's location, if a delete or an undo of that time range has not finished."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +69,7 @@ class ServedTable:
             )
             raise Refusal(SqlState.INVALID_AUTHORIZATION, cause, hint)
 
-    def require_columns(self, field_ids: Collection[int]) -> dict[int, Column]:
+    def require_columns(self, stores: Stores, field_ids: Collection[int]) -> dict[int, Column]:
         """Return the requested columns and the time column, by Iceberg field ID.
 
         Raises:
@@ -70,13 +78,11 @@ class ServedTable:
                 on S3.
         """
         dataset = self.dataset
-        changes = self.migration.changes
         columns = {c.field_id: c for c in self.layout.live if c.field_id in field_ids or c.name == dataset.time_column}
-        if not self.migration.conversion.is_finished:
-            raise errors.IncompatibleColumns("read", dataset.name, *describe_unfinished(dataset))
-        if any(change.field_id in (0, *columns) for change in changes):
-            cause, remedy = describe_changes(dataset, self.layout, changes)
-            raise errors.IncompatibleColumns("read", dataset.name, cause, remedy)
+        # The view refuses the columns of an unfinished update itself, and only in the update's time range.
+        stale_rows = list_stale_values(dataset, self.layout, self.migration)
+        read = PlannedRead(dataset, columns, lambda begin, end: True)
+        refuse_stale_rows(stores.tolerating(dataset, Staleness.UPDATE), read, stale_rows)
         if unknown_ids := set(field_ids) - columns.keys():
             cause = f"{dataset.name} has no column with field id {min(unknown_ids)}"
             raise Refusal(SqlState.UNDEFINED_COLUMN, cause, "Run `tiering install` to update the dataset's views.")
@@ -92,9 +98,9 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
     require_definition(stores, dataset)
     layout = read_layout(stores, dataset)
     migration = read_change_state(stores, dataset)
-    if migration.facts.columns and is_altered(stores, dataset, migration):
+    if migration.facts.columns:
         # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
-        migration = inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
+        migration = read_present_state(stores, dataset, migration, LOCK_TIMEOUT_MS)
     with stores.warm.transaction("read", name, read_only=True) as connection:
         return ServedTable(dataset, layout, migration, read_token(connection, name))
 
@@ -119,6 +125,7 @@ def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
 
     Raises:
         Refusal: Tiering has no record of such a file for this dataset. No other location is ever opened.
+        LeaseHeld, UnfinishedChange: In the reader's snapshot, a delete or an undo of a time range has not finished.
     """
     records = []
     with stores.warm.transaction("read", scan.dataset, read_only=True) as connection:
@@ -126,6 +133,8 @@ def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
         cold_units = {(record.unit.begin, record.location): record for record in units if record.tier is Tier.COLD}
         for file in scan.files:
             unit = Unit(scan.dataset, file.begin, file.end)
+            if file.location == UNFINISHED:
+                _refuse_unfinished(stores, connection, unit)
             if record := cold_units.get((file.begin, file.location)):
                 records.append(record)
             elif item := find_superseded_file(connection, unit, file.location):
@@ -138,3 +147,12 @@ def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
                 )
                 raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, hint)
     return records
+
+
+def _refuse_unfinished(stores: Stores, ledger: Connection, unit: Unit) -> NoReturn:
+    def overlaps(begin: datetime | None, end: datetime | None) -> bool:
+        return (begin is None or begin < unit.end) and (end is None or end > unit.begin)
+
+    require_in_step(stores, ledger, PlannedRead(require_dataset(stores, unit.dataset), (), overlaps))
+    cause = f"a delete or an undo was changing {unit.name} when this transaction began"
+    raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, "Retry the transaction.")

@@ -10,29 +10,22 @@ import threading
 from contextlib import ExitStack, suppress
 
 from tiering import errors
-from tiering.model.buckets import is_s3
-from tiering.query import connect_to_lake, map_errors, open_engine
+from tiering.query import forget_lake_files, open_engine
 from tiering.stores.opening import Stores
 
-# The caches of metadata cannot be emptied, and a footer has values of rows that may be erased.
+# The cache of metadata cannot be emptied, and a footer has values of rows that may be erased.
 _SETTINGS = """SET GLOBAL TimeZone = 'UTC'; SET GLOBAL validate_external_file_cache = 'NO_VALIDATION';
-    SET parquet_metadata_cache = false; SET enable_http_metadata_cache = false"""
-_FORGET_FILES = "SET enable_external_file_cache = false; SET enable_external_file_cache = true"
+    SET parquet_metadata_cache = false"""
 
 
 class Engine:
-    """A DuckDB instance, together with the S3 credentials that it was opened with."""
+    """A DuckDB instance."""
 
     def __init__(self, stores: Stores, memory_bytes: int) -> None:
-        self.credentials = stores.objects.credentials()
         self.has_failed = False
         with ExitStack() as cleanup:
             self.connection = cleanup.enter_context(open_engine(stores, f"{memory_bytes}B", threads=1))
-            connect_to_lake(self.connection, stores.objects)
             self.connection.execute(_SETTINGS)
-            # httpfs is not loaded for a directory or Azure, or if botocore makes the requests.
-            if is_s3(stores.lake_bucket) and not self.connection.filesystem_is_registered("s3"):
-                self.connection.execute("SET httpfs_connection_caching = true")
             self.close = cleanup.pop_all().close
 
 
@@ -49,20 +42,17 @@ class EnginePool:
         self._lock = threading.Lock()
 
     def take(self, stores: Stores) -> Engine:
-        """Return an idle engine whose S3 credentials are still current, or else open a new engine."""
-        credentials = stores.objects.credentials()
+        """Return an idle engine, or else open a new one."""
         with self._lock:
-            while self._idle:
-                if (engine := self._idle.pop()).credentials == credentials:
-                    return engine
-                engine.close()
+            if self._idle:
+                return self._idle.pop()
         return Engine(stores, self._memory_bytes)
 
     def give_back(self, engine: Engine) -> None:
         """Return an engine to the pool with its file cache emptied, or close it if it cannot be reused."""
-        with self._lock, suppress(errors.TieringError), map_errors("reset", "DuckDB"):
+        with self._lock, suppress(errors.TieringError):
             if not (engine.has_failed or self._is_closed):
-                engine.connection.execute(_FORGET_FILES)
+                forget_lake_files(engine.connection)
                 self._idle.append(engine)
                 return
         engine.close()

@@ -28,7 +28,6 @@ from tiering.query import (
     TableScan,
     choose_files,
     exact_member,
-    explain_failure,
     is_missing_file,
     map_stream_errors,
     quote_identifier,
@@ -94,7 +93,7 @@ class SliceReader:
         if not request.files or not all(hint.texts for hint in hints):
             return
         table.require_token(request)
-        columns = table.require_columns({*filter(None, request.field_ids), *(hint.field_id for hint in hints)})
+        columns = table.require_columns(stores, {*filter(None, request.field_ids), *(hint.field_id for hint in hints)})
         time = table.dataset.time_column
         time_filters = time_axis(table.dataset).range_filters(request.begin, request.end)
         bounds = [BoundFilter(time, operator, values) for operator, values in time_filters]
@@ -139,7 +138,7 @@ class SliceReader:
 
     @contextmanager
     def _diagnose_errors(self, engine: Engine, scan: TableScan, records: Sequence[UnitRecord]) -> Iterator[None]:
-        """Replace a DuckDB error with one that identifies the missing or damaged S3 object, or the memory limit."""
+        """Replace a DuckDB error with one that identifies the missing S3 object, or the memory limit."""
         try:
             with map_stream_errors("read", scan.dataset.name):
                 yield
@@ -148,10 +147,9 @@ class SliceReader:
                 f"reading {scan.dataset.name} needs more memory than one session may use", COMPACT_HINT
             ) from exc
         except (errors.StoreUnavailable, errors.PermanentError) as exc:
-            engine.has_failed = True  # DuckDB is unusable after an internal error, which a damaged file can cause
+            engine.has_failed = True  # DuckDB is unusable after an internal error
             if is_missing_file(exc):
                 require_objects_exist(self._stores, records)
-            explain_failure(self._stores, [scan], exc)
             raise
 
 

@@ -2,6 +2,7 @@ from . import api as api
 from .cache import CLIENT_NAME as CLIENT_NAME
 from .cache import TRUST_SECONDS as TRUST_SECONDS
 from .cache import invalidate_cache as invalidate_cache
+from .cache import invalidate_if_killed as invalidate_if_killed
 from .cancel import cancel_move as cancel_move
 from .correction import CorrectionRequest as CorrectionRequest
 from .correction import RewriteEffects as RewriteEffects
@@ -19,6 +20,7 @@ from .held_ranges import read_holds as read_holds
 from .held_ranges import select_holds as select_holds
 from .install import create_units as create_units
 from .install import evolve_lake_table as evolve_lake_table
+from .install import follow_columns as follow_columns
 from .install import install_dataset as install_dataset
 from .install import install_schemas as install_schemas
 from .install import install_tables as install_tables

@@ -13,12 +13,13 @@ from itertools import islice
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, find_emptied_moves
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.kinds import kind_of
+from tiering.lifecycle.kinds import kind_of, require_safe_plan
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.survey import plan_dataset as plan_dataset
 from tiering.lifecycle.planning.survey import read_active_pins
 from tiering.lifecycle.planning.survey import require_dataset as require_dataset
@@ -28,13 +29,17 @@ from tiering.lifecycle.rows.return_rows import resume_autovacuum, resume_return
 from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
 from tiering.lifecycle.steps import StepResult, run_group
 from tiering.model import Dataset, Move, Plan, Receipt, State, Transition, Unit
-from tiering.model.conflicts import conflict_warning
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.opening import Stores
 
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
-    """Save a plan's moves in Tiering's metadata tables, and return their IDs. Calling it again returns the same IDs."""
+    """Save a plan's moves in Tiering's metadata tables, and return their IDs. Calling it again returns the same IDs.
+
+    Raises:
+        SchemaMismatch: It is unsafe to move documents out of the collection.
+    """
+    require_safe_plan(stores, plan)
     move_ids = stores.ledger.open_moves(plan, stores.policies)
     unusual_expiry.review_plan(stores, plan)
     return move_ids
@@ -106,22 +111,6 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     )
 
 
-def check_conflicts(stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool = False) -> str:
-    """Look for new MongoDB documents that would overwrite data of a moved document with the same `_id`.
-
-    Return a warning, or "" if there are none.
-
-    The check runs only once a day, unless `is_forced` is set or conflicts are already known.
-
-    A check that fails stops no move, because each move checks its own documents.
-    """
-    try:
-        count = kind_of(dataset).check_conflicts(stores, dataset, now, owner, is_forced=is_forced)
-    except errors.TieringError as exc:
-        return f"{dataset.name} was not checked for conflicts: {exc}"
-    return conflict_warning(dataset.name, count) if count else ""
-
-
 def read_receipt(stores: Stores, move_id: int) -> Receipt:
     """Return the current state, row count, sizes and duration of the move with this ID."""
     return _build_receipt(stores.ledger.read_move(move_id))
@@ -164,8 +153,9 @@ def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetim
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     checked_begins = {move.unit.begin for move in moves if move.transition in transitions and move.details.is_checked}
     residences, newest = survey_dataset(stores, dataset, now=now)
+    dataset = with_age_rule(stores, dataset)
     plan = plan_moves(dataset, residences, newest, now, transitions, read_active_pins(stores, dataset, now))
-    return verdict_of(span.limit_plan(plan), residences, checked_begins)
+    return verdict_of(span.on_clock_of(dataset).limit_plan(plan), residences, checked_begins)
 
 
 def release_unit(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:

@@ -7,10 +7,15 @@ valid.
 
 from __future__ import annotations
 
+import secrets
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from tiering.stores.ledger.cache_epoch import advance_cache_epoch
+from tiering import errors
+from tiering.stores.advisory_locks import Lock
+from tiering.stores.ledger.cache_epoch import add_writer, advance_cache_epoch, remove_writer
 from tiering.stores.postgres.connection import fetch_value
 
 if TYPE_CHECKING:
@@ -33,3 +38,23 @@ def invalidate_cache(stores: Stores) -> None:
         has_clients = fetch_value(connection, statement, (CLIENT_NAME,))
     if has_clients:
         time.sleep(TRUST_SECONDS)
+
+
+@contextmanager
+def invalidate_if_killed(stores: Stores) -> Iterator[Callable[[], None]]:
+    """Make the clients invalidate their cache when the block ends, or when this process dies in it.
+
+    The block receives a function that cancels this. Call it once the block's changes have been invalidated.
+    """
+    number = 1 + secrets.randbelow(1 << 30)
+
+    def cancel() -> None:
+        # A failure only invalidates the cache once more.
+        with suppress(errors.TieringError), stores.warm.transaction("invalidate", "the cache") as connection:
+            remove_writer(connection, number)
+
+    # The lock comes first, or the new writer would look dead.
+    with stores.warm.hold_session_lock(Lock.CACHE_WRITER.format(number), "invalidate", "the cache"):
+        with stores.warm.transaction("invalidate", "the cache") as connection:
+            add_writer(connection, number)
+        yield cancel

@@ -29,11 +29,11 @@ from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.retries import retry_patiently
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.model import Dataset, State, Tier, Transition, Unit
+from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import CorrectionDetails, DetailsRecord
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, is_same_copy, superseding_details
+from tiering.stores.ledger.records import MoveKind, MoveRecord, UnitRecord, is_same_copy, superseding_details
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -87,6 +87,8 @@ class RewriteEffects(Protocol):
     `connection` is always an open transaction in the database that holds Tiering's metadata.
     """
 
+    kind: MoveKind
+    """The kind of the move that is recorded for each time range."""
     operation: str
     """The operation's name in error messages, such as "delete from"."""
     action: str
@@ -174,7 +176,7 @@ def _begin_move(
             if (target.keys or target.is_whole_unit) and details.tier in (Tier.WARM, Tier.COLD):
                 unit = replace(unit, generation=unit.generation + 1)
                 state = State.SEALED
-            move = takeover.insert_move(connection, unit, Transition.CORRECTION, state, f"hot.{dataset.name}", details)
+            move = takeover.insert_move(connection, unit, effects.kind, state, f"hot.{dataset.name}", details)
             context = request.move_context(move)
             require_no_hold(context, connection, effects.operation)
             return context.with_record(effects.record_start(context, connection, request, target)), old_copy

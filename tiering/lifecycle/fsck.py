@@ -7,6 +7,7 @@ for damage. If something cannot be read, that is reported as a problem and the c
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -19,7 +20,7 @@ from tiering.lifecycle.documents.unknown import find_emptied_units, find_unknown
 from tiering.lifecycle.fsck_deep import check_warm_contents, start_cold_checks
 from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.integrity.damage import check_object, compare_listing
+from tiering.lifecycle.integrity.damage import check_object, compare_listing, report_damage
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import find_overlaps
@@ -301,8 +302,17 @@ class _DatasetCheck:
             finding = compare_listing(lake_object, listing.get(lake_object.location))
             if finding is None and lake_object.location in damaged:
                 finding = check_object(self.stores, lake_object, is_recorded=False)
+            if finding and finding.code is FindingCode.WRONG_SIZE:
+                report_damage(self.stores, lake_object.location, finding.code)
             if finding:
                 yield finding
+
+        # A role may be allowed to list the files, but not to read them. The caller reports that error.
+        readable = [record for record in records if record.location in listing and not is_deep_archived(record)]
+        for record in readable[:1]:
+            if listing[record.location].size:
+                with suppress(errors.NotFound, errors.InDeepArchive):  # a move or a lifecycle rule came in between
+                    self.stores.objects.read_range(self.stores.key(record.location), 0, 1)
 
         known_locations = {record.location for record in records}
         known_locations |= {file.location for file in self._list_compacted_files()}

@@ -31,6 +31,7 @@ from tiering.lifecycle.schema.columns import (
 )
 from tiering.lifecycle.schema.creation import create_hot_tables
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
+from tiering.lifecycle.schema.guards import guard_column_types, guard_truncation, has_moved_rows
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
 from tiering.lifecycle.schema.live_view import close_views, create_view, release_tables
 from tiering.lifecycle.schema.table_layout import (
@@ -42,6 +43,7 @@ from tiering.lifecycle.schema.table_layout import (
 from tiering.lifecycle.schema.value_changes import read_change_state, record_changes, record_lost_columns
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.model.kinds import select_by_kind
+from tiering.model.migration import MigrationState
 from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.advisory_locks import Lock
@@ -57,7 +59,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import count_overlapping_units
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import enum_columns, footprint, late_guard, partitions
+from tiering.stores.postgres import enum_columns, footprint, late_guard, partitions, type_guard
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -71,6 +73,7 @@ from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.ownership import create_schemas, find_reserved_names
 from tiering.stores.postgres.rows.sealed import create_companions
+from tiering.upgrade.steps import run_upgrade_steps
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +110,7 @@ def install_schemas(stores: Stores, *, repair: bool = False, allowed_publication
             take_advisory_lock(connection, Lock.INSTALL)
             execute(connection, tiering.sql.read("schemas"))
     marks.detect_used_lake(stores)
+    run_upgrade_steps(stores, repeats=repair or stores.is_reconciling)
 
 
 def list_databases(stores: Stores) -> list[Postgres]:
@@ -232,7 +236,8 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
     layout, evidence = record_changes(stores, dataset)
-    follow_columns(stores, dataset, layout)
+    guard_truncation(stores, dataset)
+    follow_columns(stores, dataset, layout, evidence.state)
     if not evidence.state.is_replaced:  # the triggers would complete a new row with the former table's values
         table_layout.install_late_guard(stores, layout.live)
     pin_definition(stores, dataset, check)
@@ -240,12 +245,15 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 
 
 def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
+    from tiering.lifecycle.documents.moved_writes import try_update_validator  # imports MongoDB's driver
+
     ownership = require_tierable_collection(stores, dataset)
     if check.edits:
         apply_edits(stores, dataset, check, column_types={})
     times.forget_formats(stores, dataset)
     mark_collections(stores, dataset, ownership)
     install_indexes(stores, dataset)
+    try_update_validator(stores, dataset)
     identity = stores.hot_documents.collection_uuid(dataset.hot_collection)  # the collection may be new
     pin_definition(stores, dataset, replace(check, present=replace(check.present, source_identity=identity)))
     return document_columns(dataset)
@@ -258,15 +266,24 @@ def _install_files(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     return ()
 
 
-def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
-    """Create Tiering's own tables and views for a dataset, or update their columns to match `layout`."""
+def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout, state: MigrationState | None = None) -> None:
+    """Create Tiering's own tables and views for a dataset, or update their columns to match `layout`.
+
+    Pass `state` if you have just recorded it.
+    """
     parent = partitions.hot_parent(dataset)
     if layout.is_dropped:
         record_lost_columns(stores, dataset)
-    # The readers of a new table must not get the former one's rows, and a view cannot warn them.
-    has_views = not layout.is_dropped and not read_change_state(stores, dataset).is_replaced
+    state = state or read_change_state(stores, dataset)
+    # The readers of a new table must not get the former one's rows.
+    has_views = not layout.is_dropped and not state.is_replaced
+    is_discarded = layout.is_dropped and not has_moved_rows(stores, dataset)
 
-    def update_views(connection: Connection, *, in_warm: bool) -> None:
+    def update_views_and_guard(connection: Connection, *, in_warm: bool) -> None:
+        if is_discarded:
+            type_guard.guard_types(connection, dataset.name, tables=())
+        else:
+            guard_column_types(connection, dataset, state)
         if has_views:
             create_view(stores, connection, dataset, layout, in_warm=in_warm)
         else:
@@ -280,9 +297,8 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
         else:
             hot_companions = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
         _update_companions(connection, dataset, [(table, wanted_columns(layout.stored)) for table in hot_companions])
-        enum_columns.create_signposts(connection, partitions.sealed_parent(dataset.name))
         if not stores.is_one_database:
-            update_views(connection, in_warm=False)
+            update_views_and_guard(connection, in_warm=False)
 
     stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -304,7 +320,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
         if is_new and stores.is_one_database:
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
                 partitions.copy_collations(connection, table, parent)
-        update_views(connection, in_warm=True)
+        update_views_and_guard(connection, in_warm=True)
 
 
 def _require_no_migration(connection: Connection, dataset: Dataset) -> None:

@@ -10,7 +10,8 @@ cycle. It uses `select_by_kind` instead.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -26,7 +27,7 @@ from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.undo_effects import UndoEffects
-from tiering.model import Column, Dataset, State, Transition, Unit
+from tiering.model import Column, Dataset, Plan, State, Transition, Unit
 from tiering.model.buckets import is_object_url
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.kinds import select_by_kind
@@ -80,11 +81,14 @@ class DatasetKind:
     def require_suite(self, context: MoveContext) -> None:
         """Raise PolicyError if the dataset's data quality rules cannot run. The rows are left untouched."""
 
-    def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
-        """Count the hot documents that would lose data if they replaced their moved version. This is 0 except for
-        MongoDB.
-        """
-        return 0
+    def require_safe_moves(self, stores: Stores, dataset: Dataset, transitions: Collection[Transition]) -> None:
+        """Raise SchemaMismatch if moves of these kinds are unsafe, although the dataset's other work is not."""
+
+    def prepare_return(self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, owner: str) -> None:
+        """Finish any leftover work without which an undo would bring back rows that the application has deleted."""
+
+    def finish_return(self, stores: Stores, dataset: Dataset) -> None:
+        """Let the application write again to the rows that an undo has brought back."""
 
     def prepare_seal(self, context: MoveContext) -> None:
         """Finish any leftover work that must be complete before a new move of the time range starts."""
@@ -264,10 +268,26 @@ class _DocumentKind(DatasetKind):
 
         require_runnable_suite(context.dataset, document_columns(context.dataset), context.stores.hot)
 
-    def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
-        from tiering.lifecycle import resolve
+    def require_safe_moves(self, stores: Stores, dataset: Dataset, transitions: Collection[Transition]) -> None:
+        from tiering.lifecycle.documents import moved_writes
 
-        return resolve.check_if_due(stores, dataset, now, owner, is_forced=is_forced)
+        if Transition.HOT_TO_WARM in transitions or Transition.MERGE in transitions:
+            moved_writes.require_movable(stores, dataset)
+        if Transition.WARM_TO_COLD in transitions:
+            moved_writes.require_transactions(locations.warm_collection(stores, dataset))
+
+    def prepare_return(self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, owner: str) -> None:
+        from tiering.lifecycle.documents.reads import find_departed
+
+        for move in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin):
+            if move.documents.has_unretired_source and find_departed(stores, dataset, [unit]):
+                with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged file
+                    self.prepare_seal(MoveContext(stores, dataset, move, now, owner))
+
+    def finish_return(self, stores: Stores, dataset: Dataset) -> None:
+        from tiering.lifecycle.documents import moved_writes
+
+        moved_writes.try_update_validator(stores, dataset)
 
     def prepare_seal(self, context: MoveContext) -> None:
         """Finish removing the source documents of earlier moves of this time range, before a new move starts.
@@ -352,3 +372,9 @@ def _retire_unless_locked(retire: Callable[[MoveContext], None], context: MoveCo
     if context.record.transition is not Transition.ARCHIVE:
         with contextlib.suppress(errors.CommitConflict):
             retry_conflicts(retire, context)
+
+
+def require_safe_plan(stores: Stores, plan: Plan) -> None:
+    """Raise SchemaMismatch if a plan's moves are unsafe. Call this before the moves are recorded."""
+    if plan.moves and (dataset := stores.policies.dataset(plan.dataset)):
+        kind_of(dataset).require_safe_moves(stores, dataset, {move.transition for move in plan.moves})

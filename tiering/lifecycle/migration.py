@@ -13,12 +13,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import install
 from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.guards import guard_column_types
 from tiering.lifecycle.schema.live_view import suspend_view
 from tiering.lifecycle.tables.saved_file import unpack_saved_file
 from tiering.model import Dataset
 from tiering.model.columns import without_schema
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.columns import known_columns, put_columns, tagged_columns
+from tiering.stores.ledger.table_evidence import read_state
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
@@ -32,6 +34,7 @@ def begin_migration(stores: Stores) -> list[str]:
     changed_names = set()
     with stores.warm.transaction("read", "columns", read_only=True) as ledger:
         known = {dataset.name: known_columns(ledger, dataset.name)[1] for dataset in datasets}
+        states = {dataset.name: read_state(ledger, dataset.name)[1] for dataset in datasets}
     for database in install.list_databases(stores):
         with database.transaction("begin a migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             take_advisory_lock(connection, Lock.INSTALL)
@@ -51,6 +54,8 @@ def begin_migration(stores: Stores) -> list[str]:
                     suspend_view(connection, dataset)
                     changed_names.add(dataset.name)
             enum_columns.change_to_text(connection, tables, recorded_names)
+            for dataset in datasets:
+                guard_column_types(connection, dataset, states[dataset.name])
     return sorted(changed_names)
 
 
@@ -86,7 +91,7 @@ def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
         source, columns = known_columns(ledger, dataset.name)
         for column in columns:
             enum = column.pg_type.removesuffix("[]")
-            if enum in enums or without_schema(enum) in enums:  # 0.4.0 may have begun the migration
+            if enum in enums or without_schema(enum) in enums:
                 pg_type = "text[]" if column.pg_type.endswith("[]") else "text"
                 put_columns(ledger, dataset.name, source, [replace(column, pg_type=pg_type)])
 

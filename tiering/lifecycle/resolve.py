@@ -1,16 +1,18 @@
 """Find and resolve conflicts between hot MongoDB documents and moved documents that have the same `_id`.
 
-Resolving a conflict deletes nothing. It only allows the hot document to replace the moved version. The next merge or
-`tiering untier` does so, and keeps the old version for undo. See documents/conflicts.py.
+Resolving a conflict allows the hot document to replace the moved version. The next merge or `tiering untier` does so,
+and keeps the old version for undo. If the time has changed, no merge is due, so the next check removes the old
+version. See documents/conflicts.py.
 """
 
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from itertools import islice
 
@@ -23,8 +25,9 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.operations.declarations import Operation
 from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.model import Dataset, State
-from tiering.model.conflicts import CONFLICTS_COMMAND
+from tiering.lifecycle.planning.expiry_time import read_expiry_reference
+from tiering.model import Dataset, State, Unit
+from tiering.model.conflicts import CONFLICTS_COMMAND, conflict_warning
 from tiering.policy.spans import add_span
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.edit import DOCUMENT
@@ -32,8 +35,10 @@ from tiering.stores.bson.text import format_id, parse_key, relaxed_text
 from tiering.stores.bson.versions import combine_versions, has_path, missing_paths
 from tiering.stores.ledger import conflicts as ledger
 from tiering.stores.ledger.move_details import Remedy
+from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.mongo.versions import replace_unchanged
+from tiering.stores.mongo.write_records import forget_replacements, replacement_id
 from tiering.stores.opening import Stores
 
 CHECK_INTERVAL = timedelta(hours=20)
@@ -130,14 +135,19 @@ def resolve_conflicts(
         return resolved_count
 
 
-def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> int:
-    """Look for hot documents that conflict with their moved versions, unless a recent check found none. Return their
-    number.
+def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> str:
+    """Look for conflicts once a day, or now if `is_forced` is set or some are known. Return a warning, or "".
+
+    A check that fails stops no move, because each move checks its own documents.
     """
-    with stores.warm.transaction("count conflicts of", dataset.name, read_only=True) as connection:
-        if not is_forced and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
-            return 0
-    return check_collection(stores, dataset, actor, lambda pair: _delays_expiry(stores, dataset, pair, now))
+    try:
+        with stores.warm.transaction("count conflicts of", dataset.name, read_only=True) as connection:
+            if not is_forced and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
+                return ""
+        count = check_collection(stores, dataset, actor, lambda pair: _delays_expiry(stores, dataset, pair, now))
+    except errors.TieringError as exc:
+        return f"{dataset.name} was not checked for conflicts: {exc}"
+    return conflict_warning(dataset.name, count) if count else ""
 
 
 def check_collection(
@@ -147,7 +157,11 @@ def check_collection(
     again.
     """
     finder = ConflictFinder(stores, dataset)
+    hot = hot_collection(stores, dataset)
+    began_at = datetime.now(UTC)
     open_keys = set()
+    replacement_ids = set()
+    redated_keys = defaultdict[Unit, set[bytes]](set)
     unused_digests = set(finder.resolutions)
     with ExitStack() as operations:
         begin_once = cache(
@@ -156,21 +170,41 @@ def check_collection(
         for pair in finder.find_all_pairs():
             unused_digests -= pair.digests
             if not finder.is_open(pair):
+                replacement_ids.add(replacement_id(hot.collection, pair.hot))
+                if pair.unit and not _has_same_unit(dataset, pair):
+                    redated_keys[pair.unit].add(pair.key)
                 continue
             if must_combine(pair):
                 begin_once()
                 if _resolve_pair(stores, dataset, pair, Combination(), actor):
                     continue
             open_keys.add(pair.key)
+    open_keys = finder.confirm(open_keys)
     with stores.warm.transaction("count conflicts of", dataset.name) as connection:
         ledger.put_conflict_count(connection, dataset.name, len(open_keys))
         ledger.forget_resolutions(connection, dataset.name, unused_digests)
-    hot = hot_collection(stores, dataset)
+    forget_replacements(hot.documents, hot.collection, replacement_ids, began_at)
+    for record in finder.records:
+        if keys := redated_keys.get(record.unit):
+            _remove_replaced(stores, dataset, record, keys, actor)
     for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
         if move.awaits(Remedy.RESOLVE_CONFLICTS) and open_keys.isdisjoint(hot.read_ids(move.unit)):
             with suppress(errors.NotFound):  # another run has released it
                 stores.ledger.release(move.unit.name, dataset.name, move.unit.begin, actor, move.forced_because)
     return len(open_keys)
+
+
+def _has_same_unit(dataset: Dataset, pair: VersionPair) -> bool:
+    (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
+    return bool(at and pair.unit and pair.unit.begin <= at < pair.unit.end)
+
+
+def _remove_replaced(stores: Stores, dataset: Dataset, record: UnitRecord, keys: set[bytes], actor: str) -> None:
+    """Remove replaced versions from a time range, or they would return if the application deleted their successors."""
+    from tiering.lifecycle.reopen.documents import DocumentReopening  # deferred, as this is rarely needed
+
+    with suppress(errors.LeaseHeld, errors.HeldError, errors.CommitConflict):  # the next check tries again
+        DocumentReopening(stores, dataset, datetime.now(UTC), actor).remove_versions(record, keys)
 
 
 def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: datetime) -> bool:
@@ -182,14 +216,13 @@ def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: dat
     hot = hot_collection(stores, dataset)
     if unit is None or retention is None or (expires_at := add_span(unit.end, retention)) > now:
         return False
-    (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
-    if at is None or not unit.begin <= at < unit.end:
-        return False
-    if read_holds(stores, dataset).reason_for(unit):
+    if not _has_same_unit(dataset, pair) or read_holds(stores, dataset).reason_for(unit):
         return False
     marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset) | {LAKE})
-    newest_moved_at, _ = stores.ledger.unit_bounds(dataset.name)[-1]  # ages count from the newest document
-    return expires_at <= max(newest_moved_at, hot.documents.newest_time(hot.collection, hot.time_field) or at)
+    newest_moved_at, _ = stores.ledger.unit_bounds(dataset.name)[-1]
+    newest = max(newest_moved_at, hot.documents.newest_time(hot.collection, hot.time_field) or unit.begin)
+    reference = read_expiry_reference(stores, dataset, (), newest, now)
+    return reference is not None and expires_at <= reference
 
 
 def _validate_request(
@@ -230,9 +263,7 @@ def _resolve_pair(
         if not replace_unchanged(stores.hot_documents, dataset.hot_collection, pair.key, pair.hot, combined.hot):
             return False
     with stores.warm.transaction(OPERATION, dataset.name) as connection:
-        # A combined document is complete. Were it allowed to lack fields, a restore of MongoDB could lose them.
-        if not combination or dataset.late == "refuse":
-            ledger.put_resolutions(connection, dataset.name, [pair.moved_digest])
+        ledger.put_resolutions(connection, dataset.name, [pair.moved_digest])
         details = {"resolution": "combine" if combination else "replace"}
         append_audit(
             connection, actor, "resolve-conflict", dataset.name, pair.unit.begin if pair.unit else None, details

@@ -20,10 +20,12 @@ from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import require_safe_plan
 from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, compute_statistics
 from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.moves import LEAVING_HOT, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.direct_exports import find_route_obstacles
 from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.survey import (
@@ -142,6 +144,7 @@ def make_plans(
         # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
         position = records.latest_move_id(connection)
         past_moves = records.past_moves(connection, SAMPLE_MOVES_MAX)
+    datasets = [with_age_rule(stores, dataset) for dataset in datasets]
     surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine, now=now)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
@@ -387,6 +390,7 @@ def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime
             units = set(map(_parse_unit, dataset_rows))
             plan = plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
             plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit in units))
+            require_safe_plan(stores, plan)
             open_moves += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies), strict=True)
     return open_moves
 
@@ -486,7 +490,7 @@ def _stale_plan_error(document: Mapping[str, Any], cause: str) -> errors.Permane
 
 
 def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: datetime) -> list[str]:
-    dataset = require_dataset(stores, name)
+    dataset = with_age_rule(stores, require_dataset(stores, name))
     residences, newest = survey_dataset(stores, dataset, now=now)
     until = read_expiry_reference(stores, dataset, residences, newest, now)
     pins = read_active_pins(stores, dataset, now)

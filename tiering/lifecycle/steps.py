@@ -289,7 +289,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
         return StepResult(_quarantine_move(context, str(exc), record.state, remedy=_remedy_for(exc)))
     seconds = time.perf_counter() - started_at
     # What a step returns reaches Prefect's artifacts, where no erasure can follow it.
-    public_report = _without_samples(report) if context.dataset.subject else report
+    public_report = _without_samples(report)
     if not report.passed and not record.forced_because:
         return StepResult(
             _quarantine_move(context, report.problem, record.state, report=report), seconds, public_report

@@ -1,4 +1,4 @@
-"""Find operations, such as deletes, that were interrupted, so that queries and status reports can warn about them."""
+"""Find operations, such as deletes, that were interrupted, so that queries and status reports can name them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tiering.model.unfinished import UNDO_KINDS, UnfinishedWork, WorkKind
 from tiering.stores.ledger.unfinished import read_open_work
 from tiering.stores.opening import Stores
 
-_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.UNTIER, WorkKind.DISCARD, *UNDO_KINDS)
+_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.ERASURE, WorkKind.UNTIER, WorkKind.DISCARD, *UNDO_KINDS)
 """The operations that are recorded under the topmost parent table, but change its child tables too."""
 
 
@@ -33,6 +33,10 @@ def _read_stopped_work(stores: Stores, datasets: Collection[Dataset]) -> list[Un
 
 
 def warn_of_stopped_work(stores: Stores, datasets: Iterable[Dataset], warn: Callable[[str], None]) -> None:
-    """Call `warn` for each interrupted operation that has left one of these datasets partly changed."""
+    """Call `warn` for each interrupted operation that has left no rows of these datasets half changed.
+
+    A read that needs the rows of another interrupted operation fails instead (schema/stale_rows.py).
+    """
     for work in list_stopped_work(stores, datasets):
-        warn(f"{work.cause}. {work.remedy}")
+        if work.kind is WorkKind.UNTIER or work.span is None:
+            warn(f"{work.cause}. {work.remedy}")

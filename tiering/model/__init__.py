@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
 
+from tiering.model.choices import AgeFrom
 from tiering.model.cold_rows import ColdRows as ColdRows
 from tiering.model.columns import EXACT_COLUMN as EXACT_COLUMN
 from tiering.model.columns import Column as Column
 from tiering.model.columns import Kind as Kind
 from tiering.model.columns import LakeColumn as LakeColumn
-from tiering.model.defaults import AgeFrom, Defaults
 from tiering.model.fingerprint import FINGERPRINT_VERSION as FINGERPRINT_VERSION
 from tiering.model.fingerprint import ColumnPrint as ColumnPrint
 from tiering.model.fingerprint import Fingerprint as Fingerprint
@@ -72,11 +72,11 @@ class StorageClass(StrEnum):
 
 
 class Transition(StrEnum):
-    """The kind of a move as it is planned, stored and shown in JSON, such as from the hot tier to the warm tier.
+    """The kind of a move as it is planned and shown in JSON, such as from the hot tier to the warm tier.
 
     - `MERGE` adds newly written rows to a time range that was already moved.
     - `ARCHIVE` gives S3 objects the next colder storage class.
-    - `CORRECTION` deletes, updates or converts rows. `DELETE` is its released name.
+    - `CORRECTION` deletes, updates or converts rows.
     - `UNTIER` moves rows back to the hot tier.
 
     The last two run only on request, and are never planned.
@@ -88,7 +88,7 @@ class Transition(StrEnum):
     WARM_TO_COLD = "warm-to-cold"
     ARCHIVE = "archive"
     EXPIRE = "expire"
-    DELETE = CORRECTION = "delete"
+    CORRECTION = "delete"
     UNTIER = "untier"
 
 
@@ -240,7 +240,7 @@ class Dataset:
         time_epoch, time_shift: The epoch of snowflake IDs in milliseconds since 1970, and their bits after the time.
         time_tick: The milliseconds in one step of a snowflake ID's time.
         late: What happens if an INSERT has the key of a moved row: "replace" that row, "keep" it, or "refuse". For a
-            collection, which documents may replace a moved document: "complete" ones, all ("replace") or none.
+            collection, whether to "refuse" old documents, "accept" them, or also let them "replace" moved ones.
         wait_for_backup: Whether rows must be in a backup of their database before they are moved out of it.
         cold_rows: Whether a query on the view `live.<dataset>` omits rows on S3, fails on them or reads them.
         history_schema: With `cold_rows: read`, the schema of the view that has the same name as the table.
@@ -257,7 +257,7 @@ class Dataset:
             alone.
         move_when: The condition that an old row must meet to be moved, as SQL or as a MongoDB filter in Extended JSON.
             Empty if all old rows move. A child dataset has none, because its rows follow their parent row.
-        age_from: Up to which time ages are measured. None if the policy does not choose, which means the newest row.
+        age_from: Up to which time ages are measured. None if the policy does not choose; see `with_age_rule`.
     """
 
     name: str
@@ -279,7 +279,7 @@ class Dataset:
     prefix: str = ""
     wait_for_backup: bool = False
     late: str = "replace"
-    cold_rows: ColdRows = ColdRows.OMIT
+    cold_rows: ColdRows = ColdRows.ERROR
     time_format: TimeFormat = TimeFormat.DATE
     time_zone: str = ""
     suite_file: str = ""
@@ -301,12 +301,12 @@ class Dataset:
     time_tick: int = 1
     move_when: str = ""
     route: str = "auto"
-    age_from: AgeFrom | None = None
+    age_from: AgeFrom | None = field(default=None, compare=False)  # `with_age_rule` returns the same dataset
 
     @property
     def ages_by_calendar(self) -> bool:
         """Whether rows get older as time passes, even if no newer rows arrive."""
-        return self.age_from is AgeFrom.CALENDAR
+        return self.age_from is not AgeFrom.NEWEST_ROW
 
     @property
     def is_tiered(self) -> bool:
@@ -347,6 +347,11 @@ class Dataset:
     def hot_table(self) -> str:
         """The table that applications write to, as `schema.name` without quotes."""
         return self.table or f"hot.{self.name}"
+
+    @property
+    def has_nested_fields(self) -> bool:
+        """Whether a declared field of a collection lies in an embedded document."""
+        return any("." in field.path for field in self.fields)
 
     @property
     def hot_collection(self) -> str:
@@ -480,7 +485,7 @@ class Policies:
         restore_window: How far back users may restore Tiering's metadata database with their own backup tools.
         backup_window: How long a replaced Parquet file must stay on S3, because Tiering's backups may refer to it.
         long_term_window: The longest retention of a weekly, monthly or yearly backup of PostgreSQL.
-        defaults: The settings that the key `defaults` and their own top-level keys select.
+        age_from: The top-level key of that name, which classes and datasets inherit. None if the file has none.
     """
 
     classes: tuple[Policy, ...]
@@ -492,12 +497,12 @@ class Policies:
     placement: Placement = Placement()
     regions: RegionPolicy | None = field(default=None, compare=False)
     file: str = field(default="", compare=False)
-    restore_window: Span = Span()
+    restore_window: Span = Span(days=35)
     backup_window: timedelta = timedelta()
     budget: SpaceBudget = SpaceBudget()
     run_budget_bytes: int | None = None
     long_term_window: timedelta = timedelta()
-    defaults: Defaults = field(default_factory=Defaults)
+    age_from: AgeFrom | None = None
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

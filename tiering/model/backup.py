@@ -14,6 +14,8 @@ from datetime import datetime, time, timedelta
 from enum import StrEnum
 from typing import cast
 
+from tiering.model.text import abbreviate
+
 PLATFORM = "platform"
 """The name under which the MongoDB of TradingAgents-CN is backed up. Recoveries and recovery tests do not restore
 it.
@@ -70,6 +72,8 @@ def method_of(backup_id: str) -> BackupMethod:
     return BackupMethod.PGBACKREST if backup_id.endswith(PGBACKREST_SUFFIX) else BackupMethod.PHYSICAL
 
 
+OMITTED = "omitted"
+"""The fact of a backup that names the tables, collections or files that it should have, but could not read."""
 UNREAD = "what this machine cannot read"
 UNREFRESHED = "materialized views that a recovery would leave empty"
 """How the stored results of a test restore begin if it had to skip something."""
@@ -189,6 +193,11 @@ class Backup:
         return self.backup_id.partition("-")[0], self.began_at, self.backup_id
 
     @property
+    def omitted(self) -> tuple[str, ...]:
+        """The names of what this backup should have, but lacks. What the policy's `may_omit` allows is not listed."""
+        return tuple(cast("list[str]", self.facts.get(OMITTED, ())))
+
+    @property
     def is_logical(self) -> bool:
         """Whether this backup is a logical PostgreSQL dump.
 
@@ -289,10 +298,15 @@ class CatalogueEntry:
         return [text for text in self.not_compared if text.startswith((UNREAD, UNREFRESHED))]
 
     @property
+    def gaps(self) -> str:
+        """What the backup lacks or its test restore could not read, without the policy's consent. Empty if complete."""
+        omitted = [f"it lacks {abbreviate(self.backup.omitted)}"] if self.backup.omitted else []
+        return "; ".join([*omitted, *(f"its test restore skipped {text}" for text in self.unread)])
+
+    @property
     def label(self) -> str:
-        """The state for people, which is not plainly PROVEN if the test restore had to skip something."""
-        is_partial = self.reported_state is BackupState.PROVEN and self.unread
-        return f"{self.reported_state} in part" if is_partial else str(self.reported_state)
+        """The state for users. An INCOMPLETE backup can be restored, but is never called PROVEN."""
+        return "INCOMPLETE" if self.gaps and self.reported_state is not BackupState.FAILED else str(self.reported_state)
 
     @property
     def caveats(self) -> list[str]:
@@ -406,6 +420,7 @@ class StoreStrategy:
         log_window: How far back point-in-time recovery is possible. None without continuous archiving.
         test_restore: When test restores run. None if every backup is tested immediately.
         long_term: How long weekly, monthly and yearly backups are kept.
+        may_omit: Patterns for the names of tables, collections or files without which a backup is still complete.
     """
 
     store: StoreName
@@ -416,6 +431,7 @@ class StoreStrategy:
     pgbackrest: PgBackRestRules | None = field(default=None, kw_only=True)
     test_restore: RestoreSchedule | None = field(default=None, kw_only=True)
     long_term: Mapping[BackupPeriod, timedelta] = field(default_factory=dict, kw_only=True)
+    may_omit: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def is_followed(self) -> bool:

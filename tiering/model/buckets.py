@@ -84,7 +84,7 @@ class AzureLocation:
 
 @dataclass(frozen=True, slots=True)
 class S3Endpoint:
-    """The connection settings for an S3-compatible service, from which botocore, DuckDB and PyIceberg are configured.
+    """The connection settings for an S3-compatible service, from which botocore is configured.
 
     Attributes:
         url: The URL that identifies the service, without options or a final slash.

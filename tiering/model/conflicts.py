@@ -12,12 +12,10 @@ CONFLICTS_COMMAND = "tiering conflicts"
 
 
 def conflict_cause(count: int) -> str:
-    """Return a message that `count` documents would overwrite moved versions. It omits `_id`s, which may be personal
-    data.
-    """
+    """Return a message that `count` documents have two versions. It omits `_id`s, which may be personal data."""
     return (
-        f"{plural(count, 'hot document')} would replace a moved version with the same _id and lose its data. This "
-        "happens when an upsert does not find a document that was moved"
+        f"Tiering found {plural(count, 'hot document')} with the _id of a different, moved document. This happens "
+        "when an upsert does not find a document that was moved"
     )
 
 
@@ -29,5 +27,5 @@ def conflict_hint(dataset: str) -> str:
 
 
 def conflict_warning(dataset: str, count: int) -> str:
-    """Return the warning for a query that finds documents in the hot tier which conflict with their moved versions."""
-    return f"{dataset}: {conflict_cause(count)}. Reads see only the hot version. {conflict_hint(dataset)}"
+    """Return the warning of a run that finds hot documents which conflict with their moved versions."""
+    return f"{dataset}: {conflict_cause(count)}. Reads that need such a document fail. {conflict_hint(dataset)}"

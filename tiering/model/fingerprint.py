@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass
 
 
@@ -32,6 +33,13 @@ class Fingerprint:
     row_count: int
     columns: tuple[ColumnPrint, ...]
     version: int = FINGERPRINT_VERSION
+
+    @property
+    def checksum(self) -> str:
+        """A short form, `version/names/sum`. Two checksums can be compared if they differ only in the sum."""
+        names = zlib.crc32(repr(sorted(column.name for column in self.columns)).encode())
+        total = sum(column.hash_sum for column in self.columns) % 2**64
+        return f"{self.version}/{names:08x}/{total:016x}"
 
     def __add__(self, other: Fingerprint) -> Fingerprint:
         """Return the checksum of both sets of rows together. Raise ValueError if the versions or columns differ."""

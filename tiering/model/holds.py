@@ -12,7 +12,7 @@ from tiering.model import Unit
 class Hold:
     """An active legal hold on the time range `[begin, end)` of a dataset, or on the whole dataset if `begin` is None.
 
-    Older releases did not store `end`. For their holds, `end` is None until Tiering has looked up the held time range.
+    If the hot database was down when a hold was placed, `end` is None until Tiering has looked up the held time range.
     """
 
     dataset: str

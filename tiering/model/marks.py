@@ -40,7 +40,7 @@ class Mark:
     Attributes:
         ids: The last ID that each of the metadata tables in `SEQUENCES` had issued.
         rows: The number of rows that each dataset had in the warm and cold tiers.
-        versions: The newest versions of time ranges as JSON objects, newest first. None before release 0.9.0.
+        versions: The newest versions of time ranges as JSON objects, newest first. None if they were not read.
         changing: The dataset and start of each time range whose correction was about to commit.
     """
 

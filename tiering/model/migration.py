@@ -12,12 +12,16 @@ from datetime import datetime
 from enum import StrEnum
 
 from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+from tiering.model.unfinished import ALL_TIME, TimeSpan
 
 _DIGEST_PREFIX = "sha256:"  # no SQL expression begins like this
 
 TRUNCATED = "was truncated"
 REPLACED = "was replaced by another table"
 """The value of `ValueChange.cause` when the application has replaced its table with another table."""
+
+REKEYED = "had the keys or times of nearly all its rows changed"
+"""The value of `ValueChange.cause` when an UPDATE has changed the columns by which sampled rows are recognized."""
 
 LOST = "lost its values in the warm rows when its type was dropped"
 """The value of `ValueChange.cause` when moved rows lost a column's values because the column's type was dropped."""
@@ -33,7 +37,7 @@ class ChangeKind(StrEnum):
     TEXT = "text"
     """An enum or composite type was altered, so the text that is stored in Parquet files is no longer valid."""
     ROWS = "rows"
-    """The table was truncated or replaced."""
+    """The table was truncated or replaced, or its rows got other keys or times."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +45,7 @@ class ValueChange:
     """A change that a migration made to the application's table, and that has not been applied to the moved rows yet.
 
     Attributes:
-        field_id: The Iceberg field ID of the changed column, or 0 if the whole table was truncated or replaced.
+        field_id: The Iceberg field ID of the changed column, or 0 for a change of whole rows.
         cause: What happened, as a phrase that follows the column's name in a message.
         is_certain: Whether Tiering can convert the moved rows without asking the user how, because the conversion is
             known or would fail on any wrong value.
@@ -165,6 +169,7 @@ class OpenUpdate:
         field_ids: The columns being updated. Changes to them are not reported as a migration in the meantime.
         columns: The table's column names and types at the start. The rows saved for undo have the same columns.
         times: The time zone and date style at the start, which apply until the end.
+        span: The times of the selected rows.
     """
 
     number: int
@@ -172,6 +177,7 @@ class OpenUpdate:
     field_ids: frozenset[int]
     columns: tuple[str, ...] = ()
     times: TimeSettings = TIERING_TIMES
+    span: TimeSpan = ALL_TIME
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +206,11 @@ class MigrationState:
     lost: frozenset[int] = frozenset()
     discard_number: int = 0
     open_update: OpenUpdate | None = None
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the moved rows have followed every known migration and update."""
+        return not self.changes and self.conversion.is_finished and self.open_update is None
 
     @property
     def is_replaced(self) -> bool:

@@ -27,7 +27,7 @@ class Loss:
 
     Attributes:
         is_substitution: Whether an older or newer copy of the time range is used instead. At least `row_count` rows
-            differ in that copy.
+            differ in that copy. If `row_count` is 0, it is unknown whether any do.
     """
 
     dataset: str
@@ -57,4 +57,10 @@ class Reconciled:
         if not (self.divergences or self.repairs or self.losses):
             return "the stores agree"
         fate = "lost or changed" if any(loss.is_substitution for loss in self.losses) else "lost"
-        return f"{plural(len(self.repairs), 'repair')}, {plural(self.lost_rows, 'row')} {fate}"
+        parts = [plural(len(self.repairs), "repair")]
+        unverified_count = sum(1 for loss in self.losses if not loss.row_count)
+        if self.lost_rows or not unverified_count:
+            parts.append(f"{plural(self.lost_rows, 'row')} {fate}")
+        if unverified_count:
+            parts.append(f"{plural(unverified_count, 'result')} not verified")
+        return ", ".join(parts)

@@ -14,11 +14,6 @@ from tiering.model.incident import Incident as Incident
 from tiering.model.incident import RegionIncident as RegionIncident
 from tiering.model.reconcile import Reconciled
 
-SESSIONS_WARNING = (
-    "restoring Redis brings back the backup's sessions, so logouts since the backup are undone. "
-    "To leave sessions out, use `--no-sessions`, or turn off `sessions` in Prefect."
-)
-
 
 class Recovery(StrEnum):
     """Whether a recovery restores all databases that a group of components needs, or only the failed databases."""
@@ -346,6 +341,7 @@ class Recovered:
     place: str
     is_good: bool
     text: str
+    omitted: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,10 +369,13 @@ class RecoveryOutcome:
 
     @property
     def loss(self) -> str:
-        """A message about the rows that reconciliation found to be lost; empty if no rows were lost."""
+        """A message about the rows that are lost and what the backups lacked; empty if everything is back."""
+        losses = []
         if self.reconciled and self.reconciled.losses:
-            return f"restored, but rows are lost: {self.reconciled.summary}"
-        return ""
+            losses.append(f"rows are lost: {self.reconciled.summary}")
+        if omitted := [name for recovered in self.recovered for name in recovered.omitted]:
+            losses.append(f"the backups lack {', '.join(omitted)}")
+        return f"restored, but {'; '.join(losses)}" if losses else ""
 
     @property
     def remarks(self) -> list[str]:

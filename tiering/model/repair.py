@@ -18,6 +18,8 @@ NAMED_ROWS_MAX = 100
 KEEP_HOURS_MAX = 24
 ALL_TRIGGERS = "all"
 
+TRIGGER_EFFECTS = "what triggers have done to other rows"
+
 
 class RowState(StrEnum):
     """How a row in a restored backup compares with the same row in production.
@@ -187,6 +189,12 @@ class RepairReport:
             if texts:
                 problems[table.table] = " ".join(texts)
         return problems
+
+    @property
+    def omissions(self) -> dict[str, str]:
+        """The rows that may need a repair too, but were not compared, in the form of `problems`."""
+        names = [text for text in self.unchecked if text != TRIGGER_EFFECTS]
+        return {"not checked": "; ".join(names)} if names else {}
 
     @property
     def verdict(self) -> str:

@@ -14,7 +14,6 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from tiering.model import Dataset, Form, TimeFormat
-from tiering.model.defaults import Defaults
 from tiering.model.key_axes import SnowflakeAxis, UlidAxis, Uuid7Axis
 from tiering.model.time_axis import CalendarAxis, EpochAxis, TimeAxis
 
@@ -60,11 +59,6 @@ def on_clock(dataset: Dataset, instant: datetime) -> datetime:
     if instant.utcoffset() is None or instant.year in (1, 9999):
         return instant.replace(tzinfo=UTC)
     return instant.astimezone(ZoneInfo(dataset.time_zone)).replace(tzinfo=UTC, fold=0)
-
-
-def read_bound(dataset: Dataset | None, bound: datetime, defaults: Defaults) -> datetime:
-    """Convert a bound that the user gave to `rehydrate` or `objects`. Without `strict_inputs`, UTC means local time."""
-    return on_clock(dataset, bound) if dataset and defaults.strict_inputs else bound
 
 
 def off_clock(dataset: Dataset, at: datetime) -> datetime:

@@ -3,8 +3,37 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import date
-from enum import StrEnum
+from datetime import date, datetime
+from enum import Enum, StrEnum, auto
+
+from tiering.model.time_settings import TimeSettings
+
+TimeSpan = tuple[datetime | None, datetime | None]
+"""A half-open range of time. None means unbounded."""
+
+ALL_TIME: TimeSpan = (None, None)
+
+
+def enclose_spans(*spans: TimeSpan) -> TimeSpan:
+    """Return the smallest range of time that contains all of these."""
+    begins = [begin for begin, _ in spans if begin]
+    ends = [end for _, end in spans if end]
+    begin = min(begins, default=None) if len(begins) == len(spans) else None
+    end = max(ends, default=None) if len(ends) == len(spans) else None
+    return begin, end
+
+
+class Staleness(Enum):
+    """Why moved rows are out of step with their table, so that a read of them fails."""
+
+    DELETE = auto()
+    """A delete, a discard, an erasure or an undo of one has not finished."""
+    UPDATE = auto()
+    """An update or its undo has not finished."""
+    MIGRATION = auto()
+    """The table was migrated, and `tiering convert` has not finished."""
+    DROP = auto()
+    """The table was dropped."""
 
 
 class WorkKind(StrEnum):
@@ -40,6 +69,9 @@ class UnfinishedWork:
         begin, end: The date range of `tiering untier`. None means unbounded.
         arguments: The arguments of `tiering undo` that select the changes.
         move_ids: The moves that the undo of one time range has selected.
+        times: The time zone and date style with which a delete began.
+        span: The times of the rows that the operation adds, removes or changes. None if it only moves rows.
+        is_open_update: Whether this is the update or undo that the table's migration state describes.
     """
 
     kind: WorkKind
@@ -51,6 +83,9 @@ class UnfinishedWork:
     end: date | None = None
     arguments: str = ""
     move_ids: tuple[int, ...] = ()
+    times: TimeSettings | None = None
+    span: TimeSpan | None = ALL_TIME
+    is_open_update: bool = False
 
     @property
     def cause(self) -> str:

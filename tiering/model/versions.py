@@ -16,7 +16,7 @@ class Cause(StrEnum):
     """What created a version of a time range."""
 
     BASELINE = "baseline"
-    """The state that an earlier release left. What led to it is not recorded."""
+    """A state with which the recorded history begins, or that somebody wrote into the ledger. Its cause is unknown."""
     MOVE = "move"
     """Rows left the hot tier for the first time."""
     APPEND = "append"
@@ -75,7 +75,7 @@ class Change:
 
     Attributes:
         added_count: For a merge, the number of rows that it took from the hot tier.
-        hot_mark, undone_move_ids, returned_move_ids: See `Version`.
+        hot_mark, undone_move_ids, returned_move_ids, child_rows: See `Version`.
     """
 
     cause: Cause
@@ -84,6 +84,7 @@ class Change:
     hot_mark: int = 0
     undone_move_ids: tuple[int, ...] = ()
     returned_move_ids: tuple[int, ...] = ()
+    child_rows: tuple[tuple[str, int], ...] = ()
 
 
 ERASURE = Change(Cause.ERASE)
@@ -103,6 +104,8 @@ class Version:
         hot_mark: If rows were given to a separate hot database, the first mark at which it had them. Otherwise 0.
         undone_move_ids: The moves whose effect this version takes back.
         returned_move_ids: The moves whose saved rows this version put back into the hot tier.
+        checksum: `Fingerprint.checksum` of the rows in the Parquet file, or empty.
+        child_rows: How many rows of each child dataset left their table with this version's rows, and move after them.
     """
 
     token: str
@@ -122,11 +125,15 @@ class Version:
     hot_mark: int = 0
     undone_move_ids: tuple[int, ...] = ()
     returned_move_ids: tuple[int, ...] = ()
+    checksum: str = ""
+    child_rows: tuple[tuple[str, int], ...] = ()
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Version:
         """Parse a version as the ledger, the bucket and the high-water marks store it."""
+        document = {"checksum": "", "child_rows": {}, **document}
         values = {name: document[name] for name in cls.__slots__}
+        values["child_rows"] = tuple(dict(values["child_rows"]).items())
         for name in ("begin", "end"):
             values[name] = datetime.fromisoformat(values[name]).replace(tzinfo=UTC)
         for name in ("undone_move_ids", "returned_move_ids"):

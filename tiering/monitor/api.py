@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import override
 
+from tiering import errors
 from tiering.access.plan import EXCHANGES, sessions_for
 from tiering.backup import IdleCheckFilter, open_catalogue, open_vault, sources_of
 from tiering.backup.api import backed_up_stores
@@ -264,6 +265,10 @@ class Monitor(Service):
     def _serve(self, docs: DataDocs) -> Iterator[Poller]:
         """Yield a poller for the current policy, and serve its pages meanwhile."""
         settings = self._settings
+        login = settings.monitor_login
+        if not login:
+            hint = "Set it to `user:password`. The pages show sample rows and the reasons of legal holds."
+            raise errors.SettingsError("read settings", "TIERING_MONITOR_LOGIN", "the monitor has no login", hint)
         policies = load_policies(settings.policies)
         if any(map(trading_names.has_trading_hours, policies.datasets)):
             for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
@@ -273,7 +278,7 @@ class Monitor(Service):
                 poller, PageSources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems
             )
             with (
-                MonitorServer(self._listen, poller, settings.monitor_login, docs, site) as server,
+                MonitorServer(self._listen, poller, login, docs, site) as server,
                 closing(self._marker),  # the first to close: a stop does not wait long for the others
             ):
                 host, port = server.server_address[:2]

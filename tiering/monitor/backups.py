@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+from tiering import errors
 from tiering.backup import (
     Catalogue,
     IdleCheckFilter,
@@ -30,7 +32,7 @@ def collect_backups(settings: Settings, catalogue: Catalogue) -> Sample:
 
 
 def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
-    """Report whether each server's backup or test restore is overdue, using only the backup records' names."""
+    """Report whether each server's backup or test restore is overdue, and whether its backup is incomplete."""
     now = datetime.now(UTC)
     values = {}
     details = {}
@@ -45,6 +47,9 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
                 interval = max(strategy.test_restore.interval, longest_backup_gap(strategy))
                 series = Series("test_restore_overdue", f"{strategy.store}/{source}")
                 values[series] = float(now - _untested_since(listing, now) > 2 * interval)
+            series = Series("backup_incomplete", f"{strategy.store}/{source}")
+            details[series] = _find_gaps(catalogue, usable)
+            values[series] = float(bool(details[series]))
             newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
             series = Series("backup_overdue", f"{strategy.store}/{source}")
             if newest is None:
@@ -54,6 +59,19 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
                 values[series] = float(age_max is not None and now - newest > age_max)
                 details[series] = f"The newest backup is from {newest:%F %H:%M} UTC."
     return Sample(values, details=details)
+
+
+def _find_gaps(catalogue: Catalogue, usable: list[ListedBackup]) -> str:
+    """Describe what the newest backup lacks, or what the newest test restore has skipped. Each is read only once."""
+    by_age = sorted(usable, key=lambda listed: listed.backup_id)
+    tested = [listed for listed in by_age if listed.proven_at]
+    with suppress(errors.CorruptCopy, errors.KeyMissing):  # `tiering backups` shows those
+        entries = [catalogue.read_entry(listed) for listed in by_age[-1:]]
+        entries += [entry for entry in map(catalogue.read_entry, tested[-1:]) if entry.unread]
+        for entry in entries:
+            if entry.gaps:
+                return f"The backup {entry.backup.backup_id} is INCOMPLETE: {entry.gaps}."
+    return ""
 
 
 def collect_losses(settings: Settings, catalogue: Catalogue) -> Sample:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 
+from tiering import errors
 from tiering.access.plan import EXCHANGES, sessions_for, trading_seconds
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle.integrity import find_divergences, record_divergences
 from tiering.lifecycle.schema import find_family_obstacles
+from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
@@ -16,7 +19,9 @@ from tiering.monitor.hot_tiers import HotTier, hot_tier_of
 from tiering.monitor.plan.alerts import BAR_AGE_MAX
 from tiering.monitor.plan.freshness import FreshnessTracker, NewestRow
 from tiering.policy import trading_names
+from tiering.policy.obstacles import Obstacle
 from tiering.stores.ledger.catalogue import newest_backup_times
+from tiering.stores.ledger.conflicts import list_conflict_counts
 from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
@@ -95,16 +100,19 @@ def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> flo
 
 
 def collect_quarantines(stores: Stores) -> Sample:
-    """Count the time ranges that failed a check and are quarantined, in total and for each dataset with any."""
+    """Count the time ranges that failed a check and are quarantined, and the documents that are in conflict."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if not is_ledger_installed(connection):
             return Sample()
         counts = quarantine_counts(connection)
+        conflict_counts = list_conflict_counts(connection)
     values = {Series("dataset_quarantines", name): float(count) for name, count in counts.items()}
     details = {
         Series("dataset_quarantines", name): f"The dataset has {plural(count, 'quarantined time range')}."
         for name, count in counts.items()
     }
+    for name, count in conflict_counts.items():
+        values[Series("document_conflicts", name)] = float(count)
     return Sample(values | {Series("quarantined_units"): float(sum(counts.values()))}, details=details)
 
 
@@ -118,14 +126,25 @@ def collect_obstacles(stores: Stores) -> Sample:
     for dataset in stores.policies.datasets:
         if not dataset.is_tiered or dataset.parent:
             continue
-        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-            is_installed = inventory.is_installed(connection, dataset)
-            obstacles = find_family_obstacles(connection, dataset) if is_installed else []
+        if dataset.form is Form.DOCUMENTS:
+            obstacles = _find_collection_obstacles(stores, dataset)
+        else:
+            with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+                is_installed = inventory.is_installed(connection, dataset)
+                obstacles = find_family_obstacles(connection, dataset) if is_installed else []
         if causes := [obstacle.cause for obstacle in obstacles if obstacle.is_blocking and not obstacle.is_of_role]:
             series = Series("dataset_obstacles", dataset.name)
             values[series] = float(len(causes))
             details[series] = f"Cause: {causes[0]}."
     return Sample(values, details=details)
+
+
+def _find_collection_obstacles(stores: Stores, dataset: Dataset) -> list[Obstacle]:
+    from tiering.stores.mongo.obstacles import find_move_obstacles  # imports MongoDB's driver
+
+    with suppress(errors.TransientError):  # another alert reports an outage
+        return find_move_obstacles(stores.hot_documents, dataset) if stores.has_hot_mongo else []
+    return []
 
 
 def collect_damage(stores: Stores) -> Sample:

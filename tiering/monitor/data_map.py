@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from tiering import errors
 from tiering.lifecycle import list_stopped_work, select_holds
+from tiering.lifecycle.planning import with_age_rule
 from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of, measure_child_table
 from tiering.monitor.plan.data_map import DatasetMap, add_child_rows, overlay_units, to_units
@@ -49,6 +50,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
     holds = stores.ledger.holds()
     quarantined = stores.ledger.moves(None, [State.QUARANTINED])
     stopped_work = list_stopped_work(stores, datasets)
+    datasets = [with_age_rule(stores, dataset) for dataset in datasets]  # for the forecast of costs
     maps = []
     # The ledger is read last, so that a unit that moves meanwhile is found at its new location.
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:

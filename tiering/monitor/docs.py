@@ -40,8 +40,8 @@ _STATIC_FILES = {
 
 _WITHOUT_SAMPLES = {
     "removed": "An erasure or a delete has removed the sample rows and observed values of this result.",
-    "withheld": "Sample rows and observed values are shown only if the monitor has a login (TIERING_MONITOR_LOGIN) "
-    f"and its database role may read {validations.SAMPLES}.",
+    "withheld": "Sample rows and observed values are shown only if "
+    f"the monitor's database role may read {validations.SAMPLES}.",
 }
 
 _renderer = RenderProcess()
@@ -53,7 +53,6 @@ class DataDocs:
 
     ledger: Postgres
     policy_file: Path
-    shows_samples: bool = False
 
     def get(self, target: str) -> tuple[str, bytes]:
         """Return the content type and content for a request's path and query, relative to the reports' index.
@@ -71,7 +70,7 @@ class DataDocs:
                 return HTML, self._index_page(root, options).encode()
             case ["validations", dataset, time, *transition] if len(transition) <= 1:
                 unit = f"{dataset}/{time}"
-                stored = read_result(self.ledger, unit, *transition, with_samples=self.shows_samples)
+                stored = read_result(self.ledger, unit, *transition, with_samples=True)
                 if options.get("format") == "json":
                     return "application/json", json.dumps(stored.validation, indent=2).encode()
                 return HTML, _result_page(root, stored, options.get("show") == "failed").encode()

@@ -68,7 +68,6 @@ from tiering.monitor.replication import check_replication
 from tiering.monitor.restores import check_restores
 from tiering.monitor.running_cost import check_backup_traffic
 from tiering.monitor.schedules import check_schedules
-from tiering.monitor.sql_settings import check_sql_settings
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.monitor.subjects import check_subjects
 from tiering.monitor.unfinished import check_unfinished_work
@@ -80,7 +79,7 @@ from tiering.settings import Settings, load_settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
-from tiering.stores.mongo.obstacles import find_obstacles, find_validator_obstacles
+from tiering.stores.mongo.obstacles import find_move_obstacles, find_obstacles, find_validator_obstacles
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.opening import Stores, open_stores
@@ -175,7 +174,6 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_mongo_recovery, settings))
         yield from _run_check("policy", partial(check_restores, settings))
         if is_installed:
-            yield from _run_check("ledger", partial(check_sql_settings, stores))
             yield from _run_check("policy", partial(check_waiting_rows, stores, datetime.now(UTC)))
             yield from _run_check("policy", partial(check_overdue_rows, stores, datetime.now(UTC)))
             yield from _run_check("ledger", partial(check_catalogs, stores))
@@ -244,8 +242,8 @@ def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark
     yield check_mongo_version(server, facts)
     yield from _check_program_version(server, f"MongoDB {facts.version}", find_mongod)
     if facts.time_series:
-        text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
-        yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")
+        text = f"backups cannot read these time series collections: {', '.join(facts.time_series)}"
+        yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Grant the user the role `backup`.")
     else:
         yield DoctorRemark(
             server, "backups", DoctorVerdict.OK, "full backups cover the databases that Tiering's user may read"
@@ -351,7 +349,8 @@ def _check_collection(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark
     """Report obstacles to moving a MongoDB collection, and a definition or `time_format` that does not fit it."""
     is_installed = read_ownership(stores, dataset).is_installed
     obstacles = find_obstacles(stores.hot_documents, dataset, is_installed=is_installed)
-    for obstacle in (*obstacles, *find_validator_obstacles(stores.hot_documents, dataset)):
+    move_obstacles = find_move_obstacles(stores.hot_documents, dataset)
+    for obstacle in (*obstacles, *move_obstacles, *find_validator_obstacles(stores.hot_documents, dataset)):
         verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking else DoctorVerdict.LIMIT
         yield DoctorRemark(dataset.name, "collection", verdict, obstacle.cause, obstacle.remedy)
     if is_installed and not any(obstacle.is_blocking for obstacle in obstacles):

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from tiering import errors
-from tiering.context import load_policies
 from tiering.model.watched import MissingRight, Series
 from tiering.monitor.api import Check, open_all_targets
 from tiering.monitor.plan import notices
@@ -120,11 +119,9 @@ def check_alerts(settings: Settings, extra_checks: Sequence[Check], *, is_ready:
     except errors.TieringError as exc:
         yield DoctorRemark("alerts", "answer", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
         return
-    is_strict = load_policies(settings.policies).defaults.strict_exit_codes
-    verdict = DoctorVerdict.PROBLEM if is_strict else DoctorVerdict.LIMIT
     for name, label in sorted(report.alerts):
         detail = notices.describe_alert((name, label), report.alerts, report.details)
         text = f"{label}: {detail}" if label else detail
-        yield DoctorRemark("alerts", name, verdict, text, BY_NAME[name].remedy_for(label))
+        yield DoctorRemark("alerts", name, DoctorVerdict.PROBLEM, text, BY_NAME[name].remedy_for(label))
     if not report.alerts:
         yield DoctorRemark("alerts", "alerts", DoctorVerdict.OK, "no alert is firing")

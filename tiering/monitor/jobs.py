@@ -49,7 +49,7 @@ class JobCollector:
         with self._stores.warm.transaction("inspect", "the jobs", read_only=True) as connection:
             records = read_job_records(connection)
             recorded_since = read_start_of_records(connection)
-        # Nothing is known of the time before the records, in which an earlier release may have run every job.
+        # Nothing is known of the time before the records, in which every job may have run.
         waiting_since = find_start_of_jobs(self._settings, recorded_since or self._start_records(now))
         deployments = self._server.own_deployments_by_name() if self._server else {}
         known_since = self._find_start_of_runs(now) if deployments else now

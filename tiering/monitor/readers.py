@@ -31,6 +31,7 @@ from tiering.lifecycle.schema import (
     read_layout,
 )
 from tiering.model import ColdRows, Dataset, Kind, Tier
+from tiering.model.table_time import time_axis
 from tiering.model.text import plural
 from tiering.monitor.cold_rows import check_cold_rows
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
@@ -76,6 +77,11 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             remedy = (
                 "Use `tiering query SQL` for all tiers, or set `cold_rows: read` or `cold_rows: error` on the dataset."
             )
+            yield DoctorRemark(view, "rows", DoctorVerdict.LIMIT, text, remedy)
+        elif (
+            dataset.cold_rows is ColdRows.ERROR and stores.is_one_database and not time_axis(dataset).has_marker_bounds
+        ):
+            remedy = "Use `tiering query SQL`, or set `cold_rows: read` on the dataset."
             yield DoctorRemark(view, "rows", DoctorVerdict.LIMIT, text, remedy)
         else:
             yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)

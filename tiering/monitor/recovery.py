@@ -123,13 +123,17 @@ def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
 
 
 def check_mongo_recovery(settings: Settings) -> Iterator[DoctorRemark]:
-    """Report an unfinished restore of MongoDB, and an oplog archive that cannot be replayed to its end."""
+    """Report an unfinished restore of MongoDB, suspended TTLs, and an oplog archive that has a gap."""
     for source, url in sources_of(settings, StoreName.MONGODB).items():
         name = f"mongodb/{source}"
         with suppress(errors.TieringError), MongoServer(url, name) as server:  # the check of the server reports it
             if read_restore_phase(server):
                 remedy = f"If the restore is no longer running, repeat it, or undo it with {ABORT_COMMAND}."
                 yield DoctorRemark(name, "restore", DoctorVerdict.PROBLEM, "a restore has not finished", remedy)
+            if (incarnation := server.incarnation()) and incarnation.suspended_ttls:
+                text = "the server is a restored copy, whose TTL indexes delete nothing"
+                remedy = f"If it has replaced the primary, run `tiering backup mongodb --primary --source {source}`."
+                yield DoctorRemark(name, "TTL", DoctorVerdict.PROBLEM, text, remedy)
         with suppress(errors.TieringError):  # there may be no backup or no key yet
             if StoreName.MONGODB in read_strategy(settings).archived:
                 window = backups_of(open_catalogue(settings), StoreName.MONGODB, source).window()

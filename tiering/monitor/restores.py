@@ -61,7 +61,9 @@ def _check_source(
 
 
 def _describe_unread(server: str, backup_id: str, text: str) -> DoctorRemark:
-    remark = partial(DoctorRemark, server, "test restore", text=f"{backup_id} is PROVEN only in part, without {text}")
+    remark = partial(
+        DoctorRemark, server, "test restore", text=f"{backup_id} is INCOMPLETE: its test restore skipped {text}"
+    )
     if text.startswith(UNREFRESHED):
         return remark(DoctorVerdict.PROBLEM, remedy="Correct the view, and run `tiering backup postgresql`.")
     # A missing extension has a finding of its own, and an index's expression may simply depend on the session.

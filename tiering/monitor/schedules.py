@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from tiering import errors
 from tiering.config.prefect_api import Entry, PrefectServer
-from tiering.lifecycle.planning import read_active_pins, read_expiry_reference, survey_dataset
+from tiering.lifecycle.planning import read_active_pins, read_expiry_reference, survey_dataset, with_age_rule
 from tiering.model import Dataset, Transition
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.monitor.plan.schedules import (
@@ -160,6 +160,7 @@ def _find_dataset_stalls(
         moved_at = move_times(connection, dataset.name, min(last.since for last in recent.values()))
         if released_at := last_released_at(connection, family):
             recent = {transition: last for transition, last in recent.items() if last.since > released_at}
+    dataset = with_age_rule(stores, dataset)
     until = read_expiry_reference(stores, dataset, residences, newest, now) if dataset.ages_by_calendar else None
     progress = DatasetProgress(dataset, residences, newest, moved_at, read_active_pins(stores, dataset, now), until)
     return list(find_stalls(progress, recent, now))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.lifecycle.plan import age_reference, count_waiting_past_retention
-from tiering.lifecycle.planning import survey_dataset
+from tiering.lifecycle.planning import survey_dataset, with_age_rule
 from tiering.model.text import plural
 from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
@@ -19,7 +19,7 @@ def check_waiting_rows(stores: Stores, now: datetime) -> Iterator[DoctorRemark]:
         if not (dataset.move_when and dataset.is_tiered and hot_tier_of(stores, dataset).is_configured()):
             continue
         residences, newest = survey_dataset(stores, dataset, is_routine=True)
-        reference = age_reference(dataset, newest, now)
+        reference = age_reference(with_age_rule(stores, dataset), newest, now)
         if count := count_waiting_past_retention(dataset, residences, reference):
             text = (
                 f"{plural(count, 'row is', 'rows are')} past the retention of {dataset.policy.retention}, but "

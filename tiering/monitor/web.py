@@ -7,7 +7,6 @@ import logging
 import sys
 from base64 import b64encode
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -45,8 +44,8 @@ class MonitorServer(ThreadingHTTPServer):
     Args:
         listen: The `host:port` to listen on.
         poller: The source of the current metrics and alert states.
-        login: `user:password` for basic authentication, or None for no authentication.
-        docs: The data quality reports, if they are served. They show sample rows only if there is a login.
+        login: `user:password` for basic authentication.
+        docs: The data quality reports, if they are served.
         site: The other web pages. By default, they show only the alerts and the metrics.
 
     Raises:
@@ -59,12 +58,11 @@ class MonitorServer(ThreadingHTTPServer):
         self,
         listen: str,
         poller: Poller,
-        login: SecretStr | None,
+        login: SecretStr,
         docs: DataDocs | None = None,
         site: MonitorSite | None = None,
     ) -> None:
         site = site or MonitorSite(poller)
-        docs = docs and replace(docs, shows_samples=bool(login))
         host, _, port = listen.rpartition(":")
         if not host or not port.isdigit():
             raise errors.SettingsError(
@@ -88,7 +86,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def __init__(
-        self, site: MonitorSite, docs: DataDocs | None, login: SecretStr | None, host: str, *arguments: object
+        self, site: MonitorSite, docs: DataDocs | None, login: SecretStr, host: str, *arguments: object
     ) -> None:
         self._site = site
         self._docs = docs
@@ -133,8 +131,6 @@ class _RequestHandler(BaseHTTPRequestHandler):
         return not is_loopback(self._host.strip("[]")) or is_loopback(name.strip("[]"))
 
     def _is_authenticated(self) -> bool:
-        if self._login is None:
-            return True
         expected_header = b"Basic " + b64encode(self._login.get_secret_value().encode())
         return hmac.compare_digest(self.headers.get("Authorization", "").encode(), expected_header)
 

@@ -18,6 +18,7 @@ from .plan.time_columns import TimeColumn as TimeColumn
 from .production import add_backups as add_backups
 from .production import list_grants as list_grants
 from .production import set_up_backups as set_up_backups
+from .production import warn_of_missing_key as warn_of_missing_key
 from .stores.sampling import infer_time_field as infer_time_field
 from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles
 from .uninstall import is_installed as is_installed

@@ -13,7 +13,6 @@ from tiering.backup import initialize_location
 from tiering.backup.api import backed_up_stores
 from tiering.lifecycle.schema import has_file_datasets
 from tiering.model.buckets import describe_location, is_azure, is_nested
-from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import is_same_location, open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
@@ -148,13 +147,12 @@ def probe_store(name: str, bucket: Bucket) -> bool:
     Return False if the test must wait until Tiering has written its ownership record to the bucket. The errors are the
     same as for `probe_bucket`.
     """
-    engine_read = hash_object if name == LAKE else None
     if name == VAULT:
         require_backup_capability(bucket)
     if not bucket.default_retention():
-        probe_bucket(bucket, engine_read)
+        probe_bucket(bucket)
     elif claim := next(bucket.list(PREFIX), None):  # a new object could not be deleted
-        probe_existing_object(bucket, claim.key, engine_read)
+        probe_existing_object(bucket, claim.key)
     else:
         return False
     return True

@@ -56,7 +56,7 @@ def find_referring_tables(
             if not references:  # it refers to one partition
                 continue
             path = [max(references, key=lambda key: (key.is_owning, key.is_required)), *paths[parent]]
-            is_empty = request.has_new_defaults and database.is_empty(name)
+            is_empty = database.is_empty(name)
             if not database.tables[name].accepted_names.isdisjoint(request.children):
                 objection = None
             elif name in independent_tables or database.partition_column(name):

@@ -37,7 +37,7 @@ class ExistingPolicy:
         if older_than is None:
             self.class_name, self.age = additions.choose_class(self._text, self.policies, class_name)
             return
-        self.age = MoveAge(older_than, is_calendar=True)
+        self.age = MoveAge(older_than)
         self.class_name, definition = additions.choose_class_for_age(self._text, self.policies, older_than)
         if all(policy.name != self.class_name for policy in self.policies.classes):
             self._new_classes[self.class_name] = definition

@@ -28,7 +28,7 @@ from tiering.model.text import abbreviate
 from tiering.onboarding.children import find_chains, find_referring_tables
 from tiering.onboarding.plan import candidates, time_columns
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
-from tiering.onboarding.plan.document_fields import draft_fields
+from tiering.onboarding.plan.document_fields import draft_fields, has_late_documents
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
 from tiering.onboarding.plan.request import DraftRequest
@@ -42,7 +42,12 @@ from tiering.policy.parser import parse_policies
 from tiering.policy.spans import is_never_longer, unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.indexes import Index, find_missing, time_index
-from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles, find_validator_obstacles
+from tiering.stores.mongo.obstacles import (
+    find_move_obstacles,
+    find_obstacles,
+    find_type_obstacles,
+    find_validator_obstacles,
+)
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
@@ -132,8 +137,7 @@ def _connect(
             found += database.tables.values()
         except errors.TieringError as exc:
             failures.append(exc)
-    # The released forms also draft a collection that has the same name as a table.
-    if mongo_url and (find_missing_names() or not request.names or not request.has_new_defaults):
+    if mongo_url and (find_missing_names() or not request.names):
         try:
             server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB")))
             found += sampling.list_collections(server, request.names)
@@ -223,9 +227,8 @@ class _Inspection:
             candidate.exports_chunks = hypertable.can_drop_chunks(database.connection, table)
         if not chunks and not candidate.children and is_heap(database.connection, table):
             candidate.allows_in_place = not in_place.find_obstacle(database.connection, datasets[0])
-        if self.request.has_new_defaults:
-            parts = partitions.list_partitions(database.connection, datasets[0], table)
-            candidate.partition_bounds = [(part.begin, part.end) for part in parts if part.begin and part.end]
+        parts = partitions.list_partitions(database.connection, datasets[0], table)
+        candidate.partition_bounds = [(part.begin, part.end) for part in parts if part.begin and part.end]
         self._complete_entry(candidate, time)
         if chunks:  # the findings of a hypertable depend on its unit and age
             datasets = parse_policies(trial_policy(candidate, self.request.age.span), "the draft").datasets
@@ -255,8 +258,13 @@ class _Inspection:
         self._draft_entry(candidate, column, ["_id"])
         _add_fields(server, candidate)
         self._add_retention(server, candidate)
-        dataset = _parse_entry(candidate)
         time = TimeField(column.name, column.format, self.request.zone)
+        if has_late_documents(documents, time, self.request.age.span):
+            candidate.entry["late"] = "accept"
+            text = "some documents were inserted long after their time, so the draft has `late: accept`"
+            remedy = "If that no longer happens, remove the key. MongoDB then refuses writes to moved documents."
+            candidate.findings.append(CandidateFinding(text, remedy))
+        dataset = _parse_entry(candidate)
         instants = (time.instant(document.get(time.name)) for document in documents)
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
@@ -283,7 +291,7 @@ class _Inspection:
             else:
                 candidate.entry["overrides"] = {"retention": str(retention)}
                 text = f"the retention of {retention} was taken from the TTL index {index['name']}"
-                remedy = "To keep moved documents longer, edit `overrides`."
+                remedy = f"To keep moved documents longer, edit `overrides`, and acknowledge `ttl:{index['name']}`."
                 candidate.findings.append(CandidateFinding(text, remedy, needs_decision=True))
 
     def _choose_time(
@@ -305,7 +313,7 @@ class _Inspection:
             return by_name[name]
         if partition_column in by_name and not by_name[partition_column].is_plain_number:
             return by_name[partition_column]
-        if self.request.has_new_defaults and time_columns.HISTORY_COLUMN in by_name:
+        if time_columns.HISTORY_COLUMN in by_name:
             return by_name[time_columns.HISTORY_COLUMN]
         option = f"`--time-column {shlex.quote(f'{candidate.name}=COLUMN')}`"
         if not (times := time_columns.rank_time_columns(columns)):
@@ -348,8 +356,8 @@ class _Inspection:
         }
 
     def _complete_entry(self, candidate: TieringCandidate, time: TimeColumn) -> None:
-        follows_age = self.request.has_new_defaults and not candidate.partition_bounds
-        candidate.entry["unit"] = str(candidates.unit_length(candidate, self.request.age.span if follows_age else None))
+        age = None if candidate.partition_bounds else self.request.age.span
+        candidate.entry["unit"] = str(candidates.unit_length(candidate, age))
         candidate.findings += time_columns.time_findings(candidate, time, self.request.zone)
 
     def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> bool:
@@ -368,18 +376,12 @@ class _Inspection:
                 members[table.name] = child  # for the tables that refer to it in turn
             elif table.objection:
                 text = f"{table.name} was not drafted as a child: {table.objection}"
+                keys = [key for key in referencing_keys(database.connection, parent.name) if key.table == child.name]
                 remedy = (
-                    f"If its rows may be moved with their parent rows anyway, its entry is `{inline_entry(child)}`."
+                    f"To move its rows with their parents anyway, add `--child {shlex.quote(child.name)}`. "
+                    f"Otherwise run {drop_constraints_hint(keys)}."
                 )
-                if self.request.has_new_defaults:
-                    keys = [
-                        key for key in referencing_keys(database.connection, parent.name) if key.table == child.name
-                    ]
-                    remedy = (
-                        f"To move its rows with their parents anyway, add `--child {shlex.quote(child.name)}`. "
-                        f"Otherwise run {drop_constraints_hint(keys)}."
-                    )
-                    has_all_children = False
+                has_all_children = False
                 parent.findings.append(CandidateFinding(text, remedy, True))
             else:
                 members[table.name] = child
@@ -396,7 +398,7 @@ class _Inspection:
                 candidate.entry["acknowledge"] = sorted({*candidate.entry.get("acknowledge", ()), obstacle.name})
                 continue
             remedy = obstacle.remedy
-            if obstacle.name and obstacle.is_blocking and self.request.has_new_defaults:
+            if obstacle.name and obstacle.is_blocking:
                 remedy += f" The option `--acknowledge {shlex.quote(obstacle.name)}` writes that for you."
             candidate.findings.append(CandidateFinding(obstacle.cause, remedy, obstacle.is_blocking, True))
 
@@ -427,6 +429,7 @@ class _Inspection:
         ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
         candidate.findings += _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
         self._add_obstacles(candidate, find_obstacles(server, dataset, is_installed=ownership.is_installed))
+        self._add_obstacles(candidate, find_move_obstacles(server, dataset))
         self._add_obstacles(candidate, find_validator_obstacles(server, dataset))
         candidate.findings += _collection_findings(server, dataset, indexes)
 
@@ -496,7 +499,6 @@ def _collection_findings(
     yield from _view_findings(
         sorted(view for view, view_options in options.items() if view_options.get("viewOn") == name)
     )
-    yield from _unique_index_findings([index["name"] for index in indexes if index.get("unique")])
 
 
 def _view_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:

@@ -91,7 +91,7 @@ def install_policy(
         adopted = prepare_units(stores, dataset, now)
         installed.append(InstalledDataset(dataset.name, len(columns), len(adopted)))
         if dataset.form is Form.DOCUMENTS and dataset.is_tiered:
-            _warn_of_validator(stores, dataset, warn)
+            _warn_of_collection(stores, dataset, warn)
         try:
             require_movable(stores, dataset)
         except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
@@ -115,8 +115,10 @@ def _warn_of_empty_mongo(settings: Settings, warn: Callable[[str], None]) -> Non
             warn(f"{error.subject}: {error.cause}. {error.hint}")
 
 
-def _warn_of_validator(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
-    from tiering.stores.mongo.obstacles import find_validator_obstacles  # imports MongoDB's driver
+def _warn_of_collection(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    from tiering.stores.mongo.obstacles import find_move_obstacles, find_validator_obstacles  # imports MongoDB's driver
 
+    for obstacle in find_move_obstacles(stores.hot_documents, dataset):
+        warn(f"The moves of {dataset.name} are paused: {obstacle.cause}. {obstacle.remedy}")
     for obstacle in find_validator_obstacles(stores.hot_documents, dataset):
         warn(f"{dataset.name}: {obstacle.cause}. {obstacle.remedy}")

@@ -64,14 +64,17 @@ def list_grants(url: SecretStr, file: Path) -> list[str]:
 
 
 def set_up_backups(settings: Settings, note: Callable[[str], None]) -> None:
-    """If the policy has backups and leaves the setup to Tiering, prepare their key, location and server programs."""
+    """If the policy has backups, prepare their key, location and server programs."""
+    load_policies(settings.policies)  # a missing or invalid policy is refused before anything is created
     stores = api.backed_up_stores(settings)
-    if not (stores and load_policies(settings.policies).defaults.automatic_setup):
+    if not stores:
         return
     # Later on, an empty directory is more likely the mount point of a disk that is missing.
     if not _has_backups(settings):
         if create_missing_backup_key():
             note(NEW_KEY_NOTE)
+        elif not settings.backup_key:
+            return  # without a `.env`; see `warn_of_missing_key`
         prepare_backup_location()
     programs = dict(_PROGRAMS[store] for store in stores if store in _PROGRAMS)
     try:
@@ -81,6 +84,12 @@ def set_up_backups(settings: Settings, note: Callable[[str], None]) -> None:
         _warn_of_missing_extensions(settings, note)
     except errors.TieringError as exc:
         note(f"WARNING: Backups cannot be tested yet. {exc}")
+
+
+def warn_of_missing_key(settings: Settings, note: Callable[[str], None]) -> None:
+    """Warn if the policy has backups, but there is no key for them."""
+    if api.backed_up_stores(settings) and not settings.backup_key:
+        note("WARNING: Backups cannot run yet, because TIERING_BACKUP_KEY is not set. Run `tiering backups init`.")
 
 
 def _warn_of_missing_extensions(settings: Settings, note: Callable[[str], None]) -> None:

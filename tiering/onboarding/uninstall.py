@@ -28,6 +28,7 @@ from tiering.stores.ledger.kept_ranges import set_range_kept
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.trash import has_open_erasure
 from tiering.stores.ledger.units import append_audit
+from tiering.stores.mongo.validator import refuse_writes
 from tiering.stores.opening import Stores
 from tiering.stores.owner.take_over import end_installation
 from tiering.stores.postgres import history_views, partitions, slices
@@ -106,6 +107,7 @@ def run_uninstall(stores: Stores, actor: str) -> list[str]:
 def _remove_from_mongo(stores: Stores) -> None:
     for dataset in stores.policies.datasets:
         if dataset.form is Form.DOCUMENTS:
+            refuse_writes(stores.hot_documents, dataset.hot_collection, ())
             installed.drop_own_indexes(stores.hot_documents, dataset.hot_collection)
             installed.drop_collections(reversed(read_ownership(stores, dataset).own))
     installed.drop_collections(product((stores.hot_documents, stores.warm_documents), BOOKKEEPING_COLLECTIONS))

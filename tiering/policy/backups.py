@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, time, timedelta
+from fnmatch import fnmatchcase
 
 from tiering.model.backup import (
     BackupKind,
@@ -33,6 +34,7 @@ CONTINUOUS = "continuous"
 ON_CHANGE = "on change"
 RETENTION = "retention"
 TEST_RESTORE = "test_restore"
+MAY_OMIT = "may_omit"
 EVERY_BACKUP = "every backup"
 KINDS = {
     StoreName.POSTGRESQL: (BackupKind.FULL, BackupKind.INCREMENTAL),
@@ -96,6 +98,18 @@ def read_strategy(body: object, at: PolicyKey) -> BackupStrategy:
     return strategy
 
 
+def is_allowed_omission(text: str, patterns: Sequence[str]) -> bool:
+    """Return whether a pattern of `may_omit` matches a name, or a name in the description of a problem."""
+    names = [text, *re.findall(r"[^\s:,()]+\.[^\s:,()]+", text)]
+    return any(fnmatchcase(name, pattern) for name in names for pattern in patterns)
+
+
+def _read_may_omit(value: object, at: PolicyKey) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(name, str) and name for name in value):
+        raise at.error("the value is not a list of names", "Write a list, such as [audit.secrets, 'vault.*'].")
+    return tuple(value)
+
+
 def longest_lifetime(strategy: BackupStrategy) -> timedelta:
     """Return the longest time that a deleted row can remain in any backup, if backups run as scheduled."""
     lifetimes = [timedelta()]
@@ -152,7 +166,7 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
 def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     reject_backup_spelling(store, body, at)
     kinds = KINDS[store]
-    keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else []), TEST_RESTORE]
+    keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else []), TEST_RESTORE, MAY_OMIT]
     fields = at.read_mapping(body, [*keys, METHOD, *PGBACKREST_KEYS] if store is StoreName.POSTGRESQL else keys)
     method = _read_method(fields, at)
     if BackupKind.FULL not in fields:
@@ -186,6 +200,7 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
         pgbackrest=_read_pgbackrest(fields, method, at),
         test_restore=test_restore,
         long_term=long_term,
+        may_omit=_read_may_omit(fields.get(MAY_OMIT, []), at / MAY_OMIT),
     )
 
 

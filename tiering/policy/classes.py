@@ -1,11 +1,9 @@
 """Parse the data classes of the policy file: named sets of ages at which data is moved, compressed and deleted.
 
-Any top-level key that contains ages and is not a known section defines a data class. Policy files of earlier releases
-use this notation, and must keep working.
+Any top-level key that contains ages and is not a known section defines a data class.
 
-Those older files also name no SQL script for their tables. If a dataset has no `schema:` key and its table is missing,
-Tiering therefore creates the table with its bundled script of the same name. This happens only if the script defines
-the columns of the dataset's key.
+If a dataset has no `schema:` key and its table is missing, Tiering creates the table with its bundled script of the
+same name. This happens only if the script defines the columns of the dataset's key.
 
 Removing MongoDB from a policy file does not stop the embedded MongoDB server, which may hold the only copy of its data.
 
@@ -26,7 +24,8 @@ from collections.abc import Collection, Mapping
 
 from tiering.errors import PolicyError
 from tiering.model import Policy, Span
-from tiering.policy import defaults, move_when
+from tiering.model.choices import AgeFrom
+from tiering.policy import move_when
 from tiering.policy.reader import PolicyKey
 from tiering.policy.spans import is_never_longer
 from tiering.policy.spellings import SECTION_HINTS
@@ -34,7 +33,8 @@ from tiering.policy.spellings import SECTION_HINTS
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
 """The age settings of a data class, in the order of the short form `7d/2y/7d/10y`."""
 
-INHERITED_KEYS = (defaults.AGE_FROM, move_when.KEY)
+AGE_FROM = "age_from"
+INHERITED_KEYS = (AGE_FROM, move_when.KEY)
 """The keys of a dataset that its data class can set for it."""
 
 IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
@@ -57,10 +57,10 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
     classes: dict[str, Policy] = {}
     class_by_deployment: dict[str, str] = {}
     for name, body in document.items():
-        if name in sections or is_setting(name, body):
+        if name in sections or is_age_rule(name, body):
             continue
         if not _has_ages(body):
-            advice = _suggest_section(name, [*sections, *defaults.KEYS], 0.6) or f"Sections: {', '.join(sections)}."
+            advice = _suggest_section(name, [*sections, AGE_FROM], 0.6) or f"Sections: {', '.join(sections)}."
             hint = (
                 SECTION_HINTS.get(name)
                 or f"{advice} To define a data class with this name, give it ages, such as {_EXAMPLE}."
@@ -77,9 +77,14 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
     return classes
 
 
-def is_setting(name: object, body: object) -> bool:
-    """Return whether a top-level key is `defaults` or one of its settings. Older files may have classes so named."""
-    return name in defaults.KEYS and not _has_ages(body)
+def is_age_rule(name: object, body: object) -> bool:
+    """Return whether a top-level key is the setting `age_from`, and not a data class with that name."""
+    return name == AGE_FROM and not _has_ages(body)
+
+
+def read_age_from(value: object, at: PolicyKey) -> AgeFrom:
+    """Parse the key `age_from` of the policy file, of a data class or of a dataset."""
+    return AgeFrom(at.read_choice(value, [*AgeFrom], "value"))
 
 
 def _reject_sections(datasets: object, sections: Collection[str], at: PolicyKey) -> None:
@@ -133,8 +138,8 @@ def _read_policy(name: str, body: object, at: PolicyKey) -> Policy:
             )
         body = dict(zip(STAGES, parts, strict=True))
     fields = at.read_mapping(body, (*STAGES, *INHERITED_KEYS))
-    if defaults.AGE_FROM in fields:
-        defaults.read_age_from(fields[defaults.AGE_FROM], at / defaults.AGE_FROM)
+    if AGE_FROM in fields:
+        read_age_from(fields[AGE_FROM], at / AGE_FROM)
     ages = read_ages({key: value for key, value in fields.items() if key in STAGES}, at)
     policy = Policy(name=name, **(dict.fromkeys(STAGES) | ages))
     require_retention(policy, body, at)

@@ -28,7 +28,6 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tiering.compat.plan.released_schedules import CLASS_SCHEDULES
 from tiering.errors import PolicyError
 from tiering.model import Dataset, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy, ZonedCron
@@ -38,11 +37,11 @@ from tiering.model.scrub import BUDGET_GIB
 from tiering.policy import backups, gateway, recovery, schedules, trading_names
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import applies_to, rules_of
-from tiering.policy.parameters import is_updatable
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name
 from tiering.policy.scaling import parse_scaling
 from tiering.policy.schedules import Schedule, cron_every_hours, cron_every_minutes
 from tiering.policy.usage import MONGODB, REDIS, used_stores
+from tiering.upgrade.readers.released_schedules import CLASS_SCHEDULES
 
 BACKUP_KEY = "backup_key"
 """The entry in `Deployment.needs` for a deployment that cannot run without the backup key."""
@@ -355,13 +354,6 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         times = _cron_schedule("15 * * * *", "placement-all-hourly")
         needs = _required_servers(datasets) | {REDIS}
         yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
-    if tables := list(filter(is_updatable, datasets)):
-        text = "Updates a table's rows, including moved rows. Set `assignments` and `where`, and turn off `dry_run`."
-        table = min(tables, key=lambda dataset: dataset.name != trading_names.BARS)
-        statement = {"dataset": table.name, "assignments": [], "where": "", "reason": ""}
-        options = {"max_rows": None, "dry_run": True, "at": None}
-        options |= dict.fromkeys(("fire", "suppress", "skipped_rows"))
-        yield Deployment("update.update", "on-demand", text, ("lifecycle", "update"), {**statement, **options})
     if lake_datasets := [dataset for dataset in datasets if applies_to("compact", dataset)]:
         text = "Combines small Parquet files on S3, so that Iceberg readers have fewer files to open."
         times = _cron_schedule("0 22 * * 6", "compact-all-weekly")
@@ -447,10 +439,10 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers to a point in time, and can replace production data. Waits for your approval before it writes."
     target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None, "incident": "complete_outage"}
-    target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered", "sessions": True}
+    target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered", "sessions": False}
     yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs, pauses=True)
     text = "Gets rows back after a mistaken DELETE, UPDATE or DROP. Waits for your approval before it writes."
-    rows: dict[str, object] = {"table": "", "to": None, "where": "", "replace": False, "columns": None}
+    rows: dict[str, object] = {"table": "", "to": None, "replace": False, "columns": None}
     rows |= {"into": "", "collection": False, "reason": ""}
     rows |= {"insert_missing": False, "fire": None, "suppress": None, "same_rows": False, "keep_hours": None}
     yield Deployment("repair.repair", "on-demand", text, ("recovery",), rows, (), needs, pauses=True)

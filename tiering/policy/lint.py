@@ -1,7 +1,7 @@
 """Find settings in the policy file that are valid but are probably mistakes.
 
-`tiering policies lint` and `tiering doctor` report these findings. The parser accepts such settings, so that a file
-that loaded with an earlier release still runs. To add a check, write a function like `_lint_movement` and list the
+`tiering policies lint` and `tiering doctor` report these findings. The parser accepts such settings, so that a
+mistake in one section does not stop the backups. To add a check, write a function like `_lint_movement` and list the
 function in `CHECKS`.
 """
 
@@ -15,6 +15,8 @@ from tiering.model import Dataset, Policies
 from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
 from tiering.policy.kinds import row_datasets
+from tiering.policy.reader import read_yaml
+from tiering.upgrade.readers.retired_keys import advise_on_retired_keys
 
 
 class LintSeverity(StrEnum):
@@ -125,10 +127,16 @@ def _lint_backups(policy: PolicyFile) -> Iterator[LintFinding]:
     )
 
 
+def _lint_retired_keys(policy: PolicyFile) -> Iterator[LintFinding]:
+    for key, remedy in advise_on_retired_keys(read_yaml(policy.text)).items():
+        yield LintFinding(LintSeverity.WARNING, key, "retired_key", "this key is retired", remedy)
+
+
 CHECKS: tuple[Check, ...] = (
     _lint_movement,
     _lint_unused_classes,
     _lint_file_subjects,
     _lint_schedules,
     _lint_backups,
+    _lint_retired_keys,
 )

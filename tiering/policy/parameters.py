@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from tiering.model import Dataset, Form, Policies, StorageClass
+from tiering.model import Dataset, Policies, StorageClass
 from tiering.policy.kinds import rules_of
 
 _IDENTITY = ("data_class", "store", "kind")
@@ -40,19 +40,12 @@ def _applies_to(flow: str, dataset: Dataset) -> bool:
             return flow.replace("-", "_") in rules_of(dataset).flows
         case "compact" | "rehydrate" | "scrub":
             return "warm_to_cold" in rules_of(dataset).flows
-        case "update":
-            return is_updatable(dataset)
         case "archive":
             return bool(dataset.storage)
         case "rehydrate-objects":
             return StorageClass.DEEP_ARCHIVE in dict(dataset.storage)
         case _:
             return True
-
-
-def is_updatable(dataset: Dataset) -> bool:
-    """Return whether `tiering update` accepts a tiered dataset."""
-    return dataset.form is Form.TABLE and not (dataset.parent or dataset.append_only)
 
 
 def is_empty(value: object) -> bool:

@@ -31,12 +31,10 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.model.defaults import Defaults
-from tiering.model.table_time import time_axis
+from tiering.model.choices import AgeFrom
 from tiering.policy import (
     adoption,
     backups,
-    defaults,
     gateway,
     move_when,
     recovery,
@@ -49,16 +47,25 @@ from tiering.policy import (
 )
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
-from tiering.policy.classes import check_stages, is_setting, read_ages, read_classes, require_retention
+from tiering.policy.classes import (
+    AGE_FROM,
+    check_stages,
+    is_age_rule,
+    read_age_from,
+    read_ages,
+    read_classes,
+    require_retention,
+)
 from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.key_times import SNOWFLAKE_KEYS, with_key_time
-from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
+from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, TTL_INDEX, UNIQUE_INDEX
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import is_never_longer, unit_problem
 from tiering.policy.suites import read_suite_key
 from tiering.policy.tenants import read_tenant_retention
 from tiering.policy.traits import dataset_traits
+from tiering.upgrade.readers.retired_keys import convert_late, convert_retired_keys
 
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
@@ -75,7 +82,7 @@ _READERS = {
 
 SECTIONS = ("datasets", "sweep", "prices", "placement", usage.CACHE, *_READERS, regions.SECTION)
 PRICED_PLACES = ("hot", "warm", *StorageClass)
-SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
+SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "35d"}
 ROUTES = ("auto", "batches", "prefer_in_place")
 REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
@@ -83,7 +90,7 @@ OPTIONAL_KEYS = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
-    *(move_when.KEY, defaults.AGE_FROM),
+    *(move_when.KEY, AGE_FROM),
 )
 
 NAME_LENGTH_MAX = 40
@@ -109,6 +116,7 @@ def parse_policies(text: str, file: str) -> Policies:
             "the file must be a mapping of data classes and sections",
             "For an example of a policy file, see docs/reference/policies.md#your-own-policy.",
         )
+    document = convert_retired_keys(document)
     classes = read_classes(document, SECTIONS, at)
     if document.get(usage.CACHE) is not None:
         (at / usage.CACHE).read_choice(document[usage.CACHE], (usage.REDIS, "none"), "cache")
@@ -123,11 +131,13 @@ def parse_policies(text: str, file: str) -> Policies:
     windows = {
         name: (at / "sweep" / name).read_span(sweep.get(name, default)) for name, default in SWEEP_DEFAULTS.items()
     }
-    settings = defaults.read_defaults({name: body for name, body in document.items() if is_setting(name, body)}, at)
+    age_from = None
+    if AGE_FROM in document and is_age_rule(AGE_FROM, document[AGE_FROM]):
+        age_from = read_age_from(document[AGE_FROM], at / AGE_FROM)
 
     def read_dataset(name: Any, body: Any) -> Dataset:
         dataset = _read_dataset(name, body, classes, at / "datasets" / name)
-        return _with_inherited_keys(dataset, body, document[dataset.policy.name], settings, at)
+        return _with_inherited_keys(dataset, body, document[dataset.policy.name], age_from, at)
 
     policies = Policies(
         classes=tuple(classes.values()),
@@ -144,22 +154,10 @@ def parse_policies(text: str, file: str) -> Policies:
         backup_window=backups.read_backup_window(document, at),
         budget=read_budget(sweep, at / "sweep"),
         run_budget_bytes=read_run_budget(sweep, at / "sweep"),
-        defaults=settings,
+        age_from=age_from,
     )
     check_sources(policies.datasets, at / "datasets")
-    if settings.strict_inputs:
-        _require_usable_views(policies.datasets, at / "datasets")
     return replace(policies, version=_hash_policies(policies))
-
-
-def _require_usable_views(datasets: Sequence[Dataset], at: PolicyKey) -> None:
-    for dataset in datasets:
-        if dataset.cold_rows is ColdRows.ERROR and not time_axis(dataset).has_marker_bounds:
-            raise (at / dataset.name / "cold_rows").error(
-                f"the time of these rows is in an ID, so with `error` every query of the view live.{dataset.name} "
-                "would fail once any rows are in the lake",
-                "Write `cold_rows: read`, so that the view returns those rows too.",
-            )
 
 
 def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyKey) -> Dataset:
@@ -208,7 +206,6 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         storage=_read_storage(fields.get("storage") or {}, policy, at / "storage"),
         prefix=_read_prefix(fields.get("prefix") or "", at / "prefix"),
         wait_for_backup=_read_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
-        cold_rows=ColdRows((at / "cold_rows").read_choice(fields.get("cold_rows", "omit"), [*ColdRows], "value")),
         schema=_read_schema_path(fields["schema"], at / "schema") if "schema" in fields else "",
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
@@ -217,7 +214,11 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         history_schema=_read_history_schema(fields, at / "history_schema"),
         route=_read_route(fields, at / "route"),
     )
-    dataset = replace(dataset, late=_read_late(fields, dataset, at / "late"))
+    dataset = replace(
+        dataset,
+        late=_read_late(fields, dataset, at / "late"),
+        cold_rows=_read_cold_rows(fields, dataset, at / "cold_rows"),
+    )
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(_with_acknowledgements(dataset, fields, at / "acknowledge"), fields, at)
@@ -230,15 +231,14 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
 
 
 def _with_inherited_keys(
-    dataset: Dataset, fields: dict[str, Any], class_body: object, settings: Defaults, file: PolicyKey
+    dataset: Dataset, fields: dict[str, Any], class_body: object, age_from: AgeFrom | None, file: PolicyKey
 ) -> Dataset:
     """Return the dataset with its `age_from` and `move_when`, which it may get from its class or from the top level."""
     at = file / "datasets" / dataset.name
     class_fields = class_body if isinstance(class_body, dict) else {}
-    age_from = settings.age_from
     for source in (class_fields, fields):
-        if defaults.AGE_FROM in source:
-            age_from = defaults.read_age_from(source[defaults.AGE_FROM], at / defaults.AGE_FROM)
+        if AGE_FROM in source:
+            age_from = read_age_from(source[AGE_FROM], at / AGE_FROM)
     condition = ""
     if move_when.KEY in fields:
         condition = move_when.read_move_when(fields[move_when.KEY], dataset, at / move_when.KEY)
@@ -280,8 +280,14 @@ def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read_late(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> str:
-    choices = ("complete", "replace", "refuse") if dataset.hot == "mongodb" else ("replace", "keep", "refuse")
-    return at.read_choice(fields.get("late", choices[0]), choices, "value")
+    if dataset.hot == "mongodb":
+        return at.read_choice(convert_late(fields.get("late", "refuse")), ("refuse", "accept", "replace"), "value")
+    return at.read_choice(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value")
+
+
+def _read_cold_rows(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> ColdRows:
+    default = ColdRows.ERROR if dataset.hot == "postgresql" else ColdRows.OMIT  # only a table has a view
+    return ColdRows(at.read_choice(fields.get("cold_rows", default), [*ColdRows], "value"))
 
 
 def _read_route(fields: dict[str, Any], at: PolicyKey) -> str:
@@ -319,7 +325,9 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
     if not isinstance(names, list) or not all(isinstance(name, str) and name for name in names):
         raise at.error("the value must be a list of names. Copy the names from the warnings of `tiering doctor`")
     if dataset.hot == "mongodb":
-        names = [at.read_choice(name, (CHANGE_STREAMS, SHARDING), "obstacle") for name in names]
+        for name in names:
+            if not name.startswith((TTL_INDEX, UNIQUE_INDEX)):
+                at.read_choice(name, (CHANGE_STREAMS, SHARDING, f"{TTL_INDEX}NAME", f"{UNIQUE_INDEX}NAME"), "obstacle")
     elif "acknowledge" in fields and dataset.form is not Form.TABLE:
         raise at.error("this key applies only to tables and documents", "Remove the key from the policy file.")
     return replace(dataset, acknowledge=tuple(names))
@@ -560,9 +568,6 @@ def _load_yaml(text: str, at: PolicyKey) -> object:
         if root is None:
             raise at.error("the file is empty", "Start from the policies.yaml that ships with this project.")
         _check_node(root, at, 0)
-        for key, value in root.value if isinstance(root, yaml.MappingNode) else ():
-            if key.value == defaults.KEY and isinstance(value, yaml.ScalarNode):
-                value.tag = "tag:yaml.org,2002:str"  # as a number, release 0.10 would be read as 0.1
 
     try:
         return read_yaml(text, check)
@@ -616,15 +621,16 @@ def _hash_policies(policies: Policies) -> str:
 def _versioned_fields(dataset: Dataset) -> dict[str, Any]:
     """Return the fields of a dataset that go into the policy's version hash.
 
-    Fields added in later releases are omitted while they have their default. An upgrade therefore changes no version
-    and invalidates no saved plan.
+    Optional fields are omitted while they have their default, so that adding one invalidates no saved plan.
     """
     names = [field.name for field in fields_of(Dataset)]
     newer_fields = fields_of(Dataset)[names.index("wait_for_backup") + 1 :]
     ignored_names = {field.name for field in newer_fields if getattr(dataset, field.name) == field.default}
     ignored_names.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
     ignored_names |= {"schema", "index"}  # they affect no move
-    ignored_names |= {"late"} if dataset.late == "complete" else set()  # the default of a collection
-    ignored_names |= set() if dataset.ages_by_calendar else {"age_from"}  # `newest_row` is what it meant before
+    ignored_names |= (
+        {"late"} if (dataset.hot, dataset.late) == ("mongodb", "refuse") else set()
+    )  # the default of a collection
+    ignored_names |= {"cold_rows"} if dataset.cold_rows is ColdRows.OMIT else set()  # the value of every collection
     ignored_names |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
     return {name: value for name, value in asdict(dataset).items() if name not in ignored_names}

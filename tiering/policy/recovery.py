@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
 
-from tiering.compat.plan import released_components
 from tiering.model.backup import IDLE_UPLOAD_SECONDS_MAX, StoreName
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
 from tiering.policy import backups
 from tiering.policy.probes import BUILT_IN_PROBES, CONFIG, FILES, LAKE, MONGO, read_components
 from tiering.policy.reader import PolicyKey, read_sections, read_yaml
 from tiering.policy.usage import hot_store
+from tiering.upgrade.readers import released_components
 
 SECTION = "disaster_recovery"
 KEYS = ("tiers", "components", "incidents", "detection", "probe", "platform_rpo")
@@ -128,14 +128,14 @@ def _read_objective(number: int, body: object, components: Mapping[str, tuple[Pr
 
 
 def _probes_of(name: object, components: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> tuple[Probe, ...]:
-    if isinstance(name, str) and (probes := components.get(name) or _legacy_components().get(name)):
+    if isinstance(name, str) and (probes := components.get(name) or _default_components().get(name)):
         return probes
     hint = f"Define the component under {SECTION}.components, or use one of {', '.join(components)}."
     raise at.error(f"the list contains the unknown component {name!r}", hint)
 
 
 @cache
-def _legacy_components() -> Mapping[str, tuple[Probe, ...]]:
+def _default_components() -> Mapping[str, tuple[Probe, ...]]:
     return read_components(read_yaml(released_components.COMPONENTS), PolicyKey(released_components.__name__))
 
 

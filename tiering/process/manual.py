@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 from tiering.launch import IS_INSTALLED, PROJECT
-from tiering.process.moved_pages import MOVED_PAGES, MOVED_SECTIONS
 
 DIRECTORY = Path(PROJECT, "docs")
 CITATION = re.compile(r"`?(?<![\w/.-])docs/([a-z0-9/-]+)\.md(#[a-z0-9-]*)?`?")
@@ -20,20 +19,13 @@ def list_pages() -> dict[str, Path]:
 def find_pages(name: str, anchor: str) -> list[tuple[str, str]]:
     """Return the (page, anchor) pairs in the manual that match a page name, such as `undo` or `runbooks/undo`.
 
-    Page names and anchors from earlier releases are redirected. If any matches are in the handbook, only those are
-    returned.
+    If any matches are in the handbook, only those are returned.
     """
     pages = list_pages()
-    known_names = [*pages, *MOVED_PAGES]
-    names = [name] if name in known_names else [known for known in known_names if known.endswith(f"/{name}")]
-    places = set()
-    for old_name in names:
-        page, _, default = MOVED_PAGES.get(old_name, old_name).partition("#")
-        page, _, section = MOVED_SECTIONS.get(f"{old_name}#{anchor}", f"{page}#{anchor or default}").partition("#")
-        if not section or find_section(pages[page].read_text(encoding="utf-8"), section):
-            places.add((page, section))
-        elif default:
-            places.add((page, default))
+    names = [name] if name in pages else [page for page in pages if page.endswith(f"/{name}")]
+    places = [
+        (page, anchor) for page in names if not anchor or find_section(pages[page].read_text(encoding="utf-8"), anchor)
+    ]
     return sorted(place for place in places if place[0].startswith("handbook/")) or sorted(places)
 
 
@@ -44,7 +36,7 @@ def resolve_citations(text: str, is_installed: bool = IS_INSTALLED) -> str:
     """
 
     def command_for(citation: re.Match[str]) -> str:
-        is_page = citation[1] in MOVED_PAGES or (DIRECTORY / f"{citation[1]}.md").is_file()
+        is_page = (DIRECTORY / f"{citation[1]}.md").is_file()
         return f"`tiering docs {citation[1]}{citation[2] or ''}`" if is_page else citation[0]
 
     return CITATION.sub(command_for, text) if is_installed else text

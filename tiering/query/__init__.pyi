@@ -1,7 +1,6 @@
 from .auto.api import Answer as Answer
-from .auto.api import describe_unlisted as describe_unlisted
 from .auto.api import run_query as run_query
-from .damage import explain_failure as explain_failure
+from .document_values import UncomparableValues as UncomparableValues
 from .engine import KINDS_WITH_SPECIALS as KINDS_WITH_SPECIALS
 from .engine import BoundFilter as BoundFilter
 from .engine import DatasetScan as DatasetScan
@@ -26,6 +25,7 @@ from .key_ranges import skip_by_key as skip_by_key
 from .kinds import TableScan as TableScan
 from .lake import choose_files as choose_files
 from .numbers.macros import AmbiguousId as AmbiguousId
+from .postgres.binding import list_tiered_tables as list_tiered_tables
 from .postgres.loading import QueryOptions as QueryOptions
 from .reused_keys import find_reused_keys as find_reused_keys
 from .stored import VALUES_AT_ONCE as VALUES_AT_ONCE
@@ -36,9 +36,8 @@ from .stored import read_rows as read_rows
 from .stores.duck import COMPACT_HINT as COMPACT_HINT
 from .stores.duck import SESSION_SETTINGS as SESSION_SETTINGS
 from .stores.duck import Connection as Connection
-from .stores.duck import connect_to_files as connect_to_files
-from .stores.duck import connect_to_lake as connect_to_lake
-from .stores.duck import hash_object as hash_object
+from .stores.duck import add_lake_files as add_lake_files
+from .stores.duck import forget_lake_files as forget_lake_files
 from .stores.duck import is_missing_file as is_missing_file
 from .stores.duck import map_errors as map_errors
 from .stores.duck import map_stream_errors as map_stream_errors

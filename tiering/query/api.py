@@ -8,9 +8,9 @@ DuckDB runs the statement, and reads the Parquet files that the metadata lists. 
 Tiering's own COPY decoder, because DuckDB's PostgreSQL scanner turns NaN into 0 and unbounded numerics into floats.
 
 Some PostgreSQL values do not fit a Parquet column, for example a numeric NaN or an infinite date. Such a value is NULL
-in its column, and its text is in the extra JSON column `_exact`. A query that does not select `_exact` gets a warning
-instead. Types that Parquet lacks, such as jsonb, enums and arrays, are returned as text, but are compared by
-PostgreSQL's rules (statement.py).
+in its column, and its text is in the extra JSON column `_exact`. A query that meets one fails, unless it mentions
+`_exact`. Types that Parquet lacks, such as jsonb, enums and arrays, are text, and DuckDB compares them as text. For
+PostgreSQL's meaning of a statement, use auto/.
 
 A query can read only the rows that were fetched for it, and writes nothing but DuckDB's temporary files.
 """
@@ -32,12 +32,11 @@ from tiering import errors
 from tiering.lifecycle import warn_of_stopped_work
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.lake import require_objects_exist
-from tiering.model.time_settings import SqlSettings
+from tiering.model.time_settings import TimeSettings
 from tiering.query import memory
 from tiering.query.collections import COLUMNS as ADOPTED_COLUMNS
 from tiering.query.collections import fetch_collections, resolve_collections
-from tiering.query.damage import explain_failure
-from tiering.query.differences import find_time_differences
+from tiering.query.differences import find_time_differences, refuse_text_columns
 from tiering.query.engine import DatasetScan, Progress, open_engine
 from tiering.query.explain import PROFILE_PREFIX, ExplainMode, describe_plan, split_explain
 from tiering.query.export.spool import ResultSpool
@@ -46,6 +45,7 @@ from tiering.query.listing import declare_datasets
 from tiering.query.parsing import parse_select
 from tiering.query.plan.references import is_describe, reads_catalog
 from tiering.query.plan.syntax import find_dataset_needs, require_data_only
+from tiering.query.plan.undefined import write_domain_checks
 from tiering.query.scans import plan_scan
 from tiering.query.sources import resolve_sources
 from tiering.query.statement import prepare_statement, run_statement
@@ -73,9 +73,10 @@ def query(
     is_ad_hoc: bool = False,
     spool: ResultSpool | None = None,
     is_piecewise: bool = False,
-    settings: SqlSettings | None = None,
-    needs_exact_times: bool = False,
-    translation_macros: str = "",
+    times: TimeSettings | None = None,
+    is_strict: bool = False,
+    has_decimal_columns: bool = False,
+    macros: str = "",
 ) -> pa.Table:
     """Run or EXPLAIN one SELECT over all storage tiers, and return the result as an Arrow table.
 
@@ -91,22 +92,24 @@ def query(
         threads: The number of DuckDB threads.
         may_use_replica: Whether hot rows may come from an up-to-date replica. Use this for long reads that no write
             depends on.
-        warn: Called with each reason why the result may differ from PostgreSQL's.
+        warn: Called with each warning.
         timeout: How long the query may run.
         is_dry: Whether to only validate the statement, by running it on no rows.
         is_ad_hoc: Whether a user who has the database's credentials wrote the statement. Such a statement may read
-            untiered tables, and gets warnings if DuckDB sorts its rows differently.
+            untiered tables.
         spool: If given, the rows are written to this temporary file instead of the returned table.
         is_piecewise: Whether to read in many short snapshots instead of one. A row that is updated or moved meanwhile
             may then be missed or seen twice. Outdated versions of rows are not removed either, which saves memory.
-        settings: The time zone and date style for the statement. The default time zone is UTC.
-        needs_exact_times: Whether to raise InexactTimes, instead of warning, if DuckDB cannot apply `settings`.
-        translation_macros: If the engine `auto` has written the statement, the SQL that defines its macros. A value
-            that DuckDB cannot hold then raises InexactValues instead of a warning.
+        times: The time zone and date style for the statement. The default time zone is UTC.
+        is_strict: Whether to raise InexactTimes if DuckDB cannot apply `times`, and to fail for calls such as
+            `sqrt(-1)` and for a table's columns that are stored as text. Use this for a user's SQL on collections.
+        has_decimal_columns: Whether a `numeric` column that is stored as text is a DECIMAL instead. Use this for SQL
+            that a user has written.
+        macros: SQL that defines macros for the statement.
 
     Raises:
-        BadQuery: The SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or uses a
-            column in a way that DuckDB cannot evaluate as PostgreSQL does.
+        BadQuery: The SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or meets a
+            value of a table that DuckDB cannot hold.
         CorruptCopy: A Parquet file is damaged.
         InDeepArchive: Some files must first be restored from S3 deep archive. The restore was requested, and the error
             says when to retry.
@@ -123,9 +126,11 @@ def query(
         parse_select(engine, statement) as select,
     ):
         require_data_only(select)
-        if translation_macros:
-            engine.execute(translation_macros)
-        sources = resolve_sources(stores, select, warn, allows_untiered=is_ad_hoc)
+        if is_strict:
+            engine.execute(write_domain_checks())
+        if macros:
+            engine.execute(macros)
+        sources = resolve_sources(stores, select, allows_untiered=is_ad_hoc)
         collections = resolve_collections(stores, select, sources)
         column_names = {}
         for name, source in sources.items():
@@ -135,7 +140,7 @@ def query(
             declare_datasets(engine, stores, select, sources, warn, allows_untiered=is_ad_hoc)
             needs = [replace(need, columns=tuple(column_names[need.dataset])) for need in needs]
         needs_no_rows = is_dry or explain_mode is ExplainMode.PLAN or is_describe(select)
-        time_zone = duck.choose_time_zone(engine, settings.used) if settings else "UTC"
+        time_zone = duck.choose_time_zone(engine, times) if times else "UTC"
         planned_scans = []
         for need in needs:
             source = sources[need.dataset]
@@ -146,20 +151,13 @@ def query(
                 scan = replace(scan, is_piecewise=True, summary=None, newest=None)
             planned_scans.append(scan)
             scans.append(scan.without_rows() if needs_no_rows else scan)
-        time_differences = find_time_differences(stores, select, scans, settings, time_zone) if settings else []
-        if needs_exact_times:
-            time_differences = [replace(d, is_refused=not d.is_in_both_engines) for d in time_differences]
-        prepared = prepare_statement(
-            engine,
-            stores,
-            statement,
-            select,
-            scans,
-            dict.fromkeys(collections, ADOPTED_COLUMNS),
-            checks_order=is_ad_hoc and not translation_macros,
-            time_differences=time_differences,
-        )
-        prepared = replace(prepared, needs_exact_values=bool(translation_macros), is_ad_hoc=is_ad_hoc)
+        prepared = prepare_statement(engine, statement, select, scans, dict.fromkeys(collections, ADOPTED_COLUMNS))
+        prepared = replace(prepared, has_decimal_columns=has_decimal_columns, is_ad_hoc=is_ad_hoc)
+        if is_strict:
+            refuse_text_columns(scans)
+        if times and is_strict:
+            differences = find_time_differences(stores, select, scans, times, time_zone)
+            prepared = replace(prepared, time_differences=differences)
         if explain_mode:
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         warn_of_stopped_work(stores, [] if needs_no_rows else [scan.dataset for scan in scans], warn)
@@ -244,7 +242,7 @@ def _enforce_timeout(timeout: timedelta | None, engine: duck.Connection, progres
 
 @contextmanager
 def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
-    """If the `with` block fails because a Parquet file on S3 is missing or damaged, name that file in the error.
+    """If the `with` block fails because a Parquet file on S3 is missing, name that file in the error.
 
     The caller must append its DatasetScans to the yielded list, so that the files they read can be checked.
     """
@@ -255,8 +253,4 @@ def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
         for scan in scans if duck.is_missing_file(exc) else ():
             records = stores.ledger.units(scan.dataset.name, fingerprints=False)
             require_objects_exist(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
-        explain_failure(stores, scans, exc)
-        raise
-    except errors.PermanentError as exc:
-        explain_failure(stores, scans, exc)
         raise

@@ -1,33 +1,17 @@
-"""Let queries handle columns that were added, renamed or changed after rows were moved out of a table.
+"""Let queries handle columns that were added or renamed after rows were moved out of a table.
 
-This module supplies the values of such columns for older Parquet files, and warns if the values are unknown or
-outdated.
+This module supplies the values of such columns for older Parquet files, and fails if the values are unknown.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 
 from tiering import errors
-from tiering.lifecycle.schema import (
-    UNKNOWN_REMEDY,
-    default_row,
-    describe_changes,
-    describe_drop,
-    describe_unfinished,
-    describe_unknown_default,
-    exact_defaults,
-    find_dropped_source,
-    inspect_table,
-    is_altered,
-    read_change_state,
-    read_layout,
-)
-from tiering.model.migration import LOST
+from tiering.lifecycle.schema import default_row, describe_filling, describe_unknown_default, exact_defaults
 from tiering.model.table_time import time_literal
+from tiering.model.unfinished import Staleness
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, quote_identifier
-from tiering.query.plan.syntax import BadQuery
 from tiering.query.stores import duck
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.ledger.columns import were_columns_renamed
@@ -86,51 +70,18 @@ def _find_renamed_columns(
     return [(dict(file_names), group) for file_names, group in groups.items()]
 
 
-@contextmanager
-def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
-    """Warn if a query reads warm or cold rows that have missed a schema migration of the application's table.
-
-    If the `with` block fails on such rows, raise IncompatibleColumns with instructions for fixing them.
-    """
+def require_known_values(engine: duck.Connection, stores: Stores, scan: DatasetScan) -> None:
+    """Raise IncompatibleColumns if a row was moved before one of the columns was added, and has no value for it."""
     dataset = scan.dataset
-    state = read_change_state(stores, scan.dataset)
-    reads_history = bool(state.facts.columns) and scan.overlaps(None, state.horizon)
-    if dropped := find_dropped_source(stores, dataset):
-        scan.warn(". ".join(describe_drop(dropped)))
-        if names := read_layout(stores, dataset).untyped:
-            scan.warn(
-                f"The types of {', '.join(names)} were dropped. Cold rows have text in those columns, and "
-                "other rows may have NULL."
-            )
-    elif reads_history and is_altered(stores, dataset, state):
-        state = inspect_table(stores, dataset, read_layout(stores, dataset)).state
-    if not reads_history or (state.conversion.is_finished and not state.changes):
-        yield
+    if stores.is_reconciling or stores.tolerates(dataset, Staleness.MIGRATION):
         return
-    if state.conversion.is_finished:
-        cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
-    else:
-        cause, remedy = describe_unfinished(dataset)
-    field_ids = {0, *(column.field_id for column in scan.columns)}
-    if any(change.cause == LOST and change.field_id in field_ids for change in state.changes):
-        raise errors.IncompatibleColumns("query", dataset.name, cause, remedy)
-    if not state.conversion.is_finished or any(change.field_id in field_ids for change in state.changes):
-        scan.warn(f"{cause}. {remedy}")
-    try:
-        yield
-    except errors.PermanentError as exc:
-        if type(exc) not in (errors.PermanentError, errors.SchemaMismatch, BadQuery):
-            raise
-        raise errors.IncompatibleColumns("query", dataset.name, f"{cause}: {exc.cause}", remedy) from exc
-
-
-def warn_of_unknown_values(engine: duck.Connection, scan: DatasetScan) -> None:
-    """Warn about each column that was added later, and is NULL in older rows because its value is unknown."""
-    dataset = scan.dataset
     for column, until in ((c, c.unknown_until) for c in scan.columns if c.unknown_until):
         time_column = quote_identifier(dataset.time_column)
         condition = f"{quote_identifier(column.name)} IS NULL AND {time_column} < {time_literal(dataset, until)}"
         with duck.map_errors("read", dataset.name):
             statement = f"SELECT 1 FROM {quote_identifier(dataset.name)} WHERE {condition} LIMIT 1"
             if engine.execute(statement).fetchone():
-                scan.warn(f"{describe_unknown_default(dataset.name, column)}. {UNKNOWN_REMEDY}")
+                cause = describe_unknown_default(dataset.name, column)
+                raise errors.IncompatibleColumns(
+                    "read", dataset.name, cause, describe_filling(dataset.name, column.name)
+                )

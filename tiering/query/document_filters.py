@@ -69,7 +69,7 @@ def build_filter(scan: DatasetScan, bound: BoundFilter) -> Mapping[str, Any]:
         return ids_filter(list(map(parse_key, bound.values)))
     field = next(field for field in scan.dataset.fields if field.name == bound.column)
     tests = _value_tests(field, bound)
-    if not scan.shows_exact:  # the query warns of values that it takes for NULL, so it must meet them
+    if field.name in scan.checked_fields:  # so that such a value fails the query in every tier
         tests += [{"$type": name} for name, kinds in _KINDS_OF_TYPE.items() if field.kind not in kinds]
     return {"$or": [{field.path: test} for test in tests]}
 

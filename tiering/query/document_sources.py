@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from datetime import datetime
 from itertools import chain
 
@@ -18,8 +17,10 @@ import pyarrow as pa
 
 from tiering.lifecycle.documents import DatasetCollection, hot_collection, warm_collection
 from tiering.model import EXACT_COLUMN, Tier, TimeFormat
+from tiering.model.document_time import Filter
 from tiering.policy.spans import merge_ranges
 from tiering.query import document_filters
+from tiering.query.document_values import candidate_condition
 from tiering.query.engine import BoundFilter, DatasetScan, Progress, quote_identifier
 from tiering.query.staging import append_batches, fill_table, wrap_in_view
 from tiering.query.stores import duck
@@ -38,7 +39,7 @@ LOOKUP_COST = 4
 LATE_DOCUMENTS_MAX = 100
 """The maximum number of hot documents that a query reads only to check for conflicts with their moved versions.
 
-Any further conflicts are reported after the next daily check.
+This applies with `late: accept`, which leaves any further conflicts to the daily check.
 """
 
 _WANTED = '"wanted ids"'
@@ -68,6 +69,16 @@ class DocumentSources:
     def lacks_versions(self) -> bool:
         """Whether the filters could match one version of a document and miss another version of it."""
         return bool(self._bounds or self._span) and not self._is_by_id
+
+    def filter_affecting(self, moved: Sequence[UnitRecord]) -> Filter:
+        """Return the filter for the hot documents that could change the result if they were combined with a moved one.
+
+        The combination can have the time of either version, and match conditions that neither version matches.
+        """
+        if self._is_by_id:
+            id_bounds = [bound for bound in self._bounds if bound.column == ID_COLUMN]
+            return {"$and": [document_filters.build_filter(self._scan, bound) for bound in id_bounds]}
+        return self._hot.time_field.filter(*self._span) if self._span and not moved else {}
 
     def load_hot(self, progress: Progress) -> None:
         """Load the documents from the hot collection that may match the query's conditions into DuckDB."""
@@ -152,7 +163,7 @@ class DocumentSources:
         the two versions, but neither version alone.
         """
         hot = self._hot
-        if not self._bounds or self._scan.dataset.late == "replace":
+        if not self._bounds or self._scan.dataset.late != "accept":
             return
         filters = [hot.time_field.filter(moved[0].unit.begin, moved[-1].unit.end)]
         if hot.time_field.format is not TimeFormat.ISO:  # no index finds undated text
@@ -163,7 +174,7 @@ class DocumentSources:
 
     def _list_passing_ids(self) -> None:
         scan = self._scan
-        condition, values = replace(scan, bounds=scan.pushed_bounds).condition
+        condition, values = candidate_condition(scan, scan.pushed_bounds)
         select = f"SELECT _id FROM {quote_identifier(scan.dataset.name)} WHERE {condition}"
         with duck.map_errors("read", scan.dataset.name):
             self._engine.execute(f"CREATE OR REPLACE TEMP TABLE {_PASSING} AS {select}", values)

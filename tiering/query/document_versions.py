@@ -6,14 +6,18 @@ handles `_id`s that are equal but have different number types, such as 1 and 1.0
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Set
+from datetime import timedelta
 
 import pyarrow as pa
 
+from tiering.model import Unit
 from tiering.query.engine import ColumnDefaults, DatasetScan, quote_identifier, quote_literal, read_parquet_call
 from tiering.query.staging import wrap_in_view
 from tiering.query.stores import duck
 from tiering.stores.bson.id_texts import HAS_NUMBER, comparable_texts, is_among
+from tiering.stores.bson.text import parse_id
+from tiering.stores.mongo.move_journal import id_hash
 
 IDS_AT_ONCE = 500_000
 
@@ -63,6 +67,27 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
         for name in tables:
             engine.unregister(name)
     return pa.concat_tables([warm, cold.filter(is_among(cold["_id"].combine_chunks(), hot_keys))])
+
+
+def hide_departed(
+    engine: duck.Connection, scan: DatasetScan, files: Sequence[str], departed: Mapping[Unit, Set[bytes]]
+) -> None:
+    """Hide the copies that have these hashed `_id`s in each time range. Call this before `define_view`."""
+    time = quote_identifier(scan.dataset.time_column)
+    sealed = _table(scan, "sealed")
+    with duck.map_errors("read", scan.dataset.name):
+        for unit, hashes in departed.items():
+            in_unit = f"BETWEEN '{unit.begin.isoformat()}' AND '{(unit.end - timedelta.resolution).isoformat()}'"
+            moved = f"SELECT _id, {time} AS instant FROM {sealed} UNION ALL {_select_cold(scan, files)}"
+            texts = []
+            for batch in engine.sql(f"SELECT _id FROM ({moved}) WHERE instant {in_unit}").to_arrow_reader(IDS_AT_ONCE):
+                texts += [text for text in batch["_id"].to_pylist() if id_hash(parse_id(text)) in hashes]
+            table = _table(scan, f"departed {unit.slug}")
+            engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} AS SELECT unnest(?::VARCHAR[]) AS _id", [texts])
+            superseded = _table(scan, "superseded")
+            engine.execute(f"INSERT INTO {superseded} SELECT _id, $1, $2 FROM {table}", [unit.begin, unit.end])
+            is_departed = f"{time} {in_unit} AND _id IN (FROM {table})"
+            wrap_in_view(engine, f"{scan.dataset.name} sealed", f"WHERE ({is_departed}) IS NOT TRUE")
 
 
 def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table:

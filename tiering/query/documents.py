@@ -14,17 +14,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 
 import pyarrow as pa
 
 from tiering.errors import NotFound
-from tiering.lifecycle.documents import DatasetCollection, hot_collection, suggest_format
+from tiering.lifecycle.documents import find_departed, require_no_conflict, require_no_conflict_among, suggest_format
 from tiering.lifecycle.lake import require_all_readable
-from tiering.model import Kind, Tier
-from tiering.model.conflicts import conflict_warning
+from tiering.model import Tier
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges, unit_bounds
 from tiering.query.document_sources import DocumentSources, typed_batches
-from tiering.query.document_versions import find_hidden_versions, hide_other_spellings
+from tiering.query.document_values import require_fitting_values, require_no_collation
+from tiering.query.document_versions import find_hidden_versions, hide_departed, hide_other_spellings
 from tiering.query.engine import (
     DatasetScan,
     Progress,
@@ -35,7 +36,7 @@ from tiering.query.lake import open_files
 from tiering.query.staging import fill_table
 from tiering.query.stores import duck
 from tiering.stores.bson.batches import id_only_batch
-from tiering.stores.bson.columns import ID_COLUMN
+from tiering.stores.bson.columns import ARRAYS_FOOTER, ID_COLUMN
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.bson.typed import to_lake_batch
@@ -56,9 +57,13 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
 
     Raises:
         NotFound: Documents moved to another tier during the read. The caller should retry.
+        DocumentConflict: A document that the query needs has two versions.
         PolicyError: The policy's `time_format` has changed since documents were moved.
+        UncomparableValues: A field that the query uses has a value of another type than the policy declares, or is
+            compared without the collection's collation.
     """
     dataset = scan.dataset
+    require_no_collation(scan, partial(read_collation, stores.hot_documents, dataset.hot_collection))
     begin, end = _widen_to_units(scan)
     with stores.warm.transaction("query", dataset.name) as connection:
         position = audit_position(connection)
@@ -70,6 +75,7 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
     moved_records = [
         r for r in records if r.tier in (Tier.WARM, Tier.COLD) and r.unit.end > begin and r.unit.begin < end
     ]
+    departed = find_departed(stores, dataset, [record.unit for record in moved_records])
     sources.load_warm(moved_records, progress)
     fill_table(engine, scan, "hot", (), progress)
     fill_table(engine, scan, "warm", (), progress)
@@ -83,17 +89,21 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
         require_all_readable(stores, cold, scan.now)
     files = _open_complete_files(engine, stores, scan, cold, progress)
     define_view(engine, scan, files)
+    hidden_by_number = None
     if moved_records and not scan.is_piecewise:
         if sources.lacks_versions:
             sources.load_other_versions(moved_records, progress)
             _fill_superseded(engine, stores, scan, cold)  # a move may have retired a version before its lookup
             _require_unmoved(stores, scan, records, position)  # a merge may have taken a version before its lookup
         hidden_by_number = hide_other_spellings(engine, scan, files)
+        hide_departed(engine, scan, files, departed)
         define_view(engine, scan, files)
-        conflict_count = conflict_count or _count_conflicts(engine, stores, scan, files, hidden_by_number)
-    if conflict_count and dataset.late != "replace":
-        scan.warn(conflict_warning(dataset.name, conflict_count))
-    _warn_of_collation(scan, hot_collection(stores, dataset))
+    if records and dataset.late != "replace" and not scan.is_piecewise:
+        if dataset.late == "refuse" or conflict_count:
+            require_no_conflict(stores, dataset, sources.filter_affecting(moved_records))
+        elif moved_records:
+            _require_no_hidden_conflict(engine, stores, scan, files, hidden_by_number)
+    require_fitting_values(engine, scan)
     progress("cold files", len(cold))
     return [record.unit.begin for record in moved_records]
 
@@ -106,30 +116,16 @@ def _require_unmoved(stores: Stores, scan: DatasetScan, records: Sequence[UnitRe
             raise NotFound("query", name, "some documents were moved to another tier while being read")
 
 
-def _count_conflicts(
+def _require_no_hidden_conflict(
     engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str], hidden_by_number: pa.Table | None
-) -> int:
-    """Count the warm or cold documents in a query that conflict with a hot document that has the same `_id`."""
-    if scan.dataset.late == "replace":
-        return 0
+) -> None:
+    """Raise DocumentConflict if a warm or cold document in a query conflicts with a hot one that was loaded too."""
     hidden = pa.concat_tables(t for t in (find_hidden_versions(engine, scan, files), hidden_by_number) if t is not None)
-    if not hidden.num_rows:
-        return 0
-    from tiering.lifecycle.documents import ConflictFinder  # deferred, as this is rarely needed
-
-    ranges = merge_ranges({unit_bounds(at, scan.dataset.unit) for at in hidden["instant"].drop_null().to_pylist()})
-    keys = {id_key(parse_id(text)) for text in hidden[ID_COLUMN].to_pylist()}
-    return len(ConflictFinder(stores, scan.dataset, ranges).conflicting_keys(keys))
-
-
-def _warn_of_collation(scan: DatasetScan, hot: DatasetCollection) -> None:
-    texts = {field.name for field in scan.dataset.fields if field.kind in (Kind.TEXT, Kind.EXACT_TEXT)}
-    names = [column.name for column in scan.visible_columns if column.name in texts]
-    if names and read_collation(hot.documents, hot.collection):
-        scan.warn(
-            f"{scan.dataset.name} has a default collation, which SQL does not apply to {', '.join(names)}. "
-            "Compare with COLLATE, or use `access.read`."
-        )
+    if hidden.num_rows:
+        times = hidden["instant"].drop_null().to_pylist()
+        ranges = merge_ranges({unit_bounds(at, scan.dataset.unit) for at in times})
+        keys = {id_key(parse_id(text)) for text in hidden[ID_COLUMN].to_pylist()}
+        require_no_conflict_among(stores, scan.dataset, keys, ranges)
 
 
 def _open_complete_files(
@@ -137,8 +133,9 @@ def _open_complete_files(
 ) -> list[str]:
     """Return the Parquet files that have a column for every document field that the query needs.
 
-    A file lacks a column if it was written before the field was added to the policy. The documents of such files are
-    decoded and loaded into the DuckDB table `<dataset> warm` instead.
+    A file lacks a column if it was written before the field was added to the policy. Without ARRAYS_FOOTER, a nested
+    field may be NULL although an array on its path has values. The documents of such files are decoded and
+    loaded into the DuckDB table `<dataset> warm` instead.
     """
     files, _ = open_files(engine, stores, scan, cold)
     declared_names = {field.name for field in scan.dataset.fields}
@@ -149,6 +146,9 @@ def _open_complete_files(
         statement = """SELECT file_name FROM parquet_schema($1) GROUP BY file_name
                        HAVING list_has_all(list(field_id), $2)"""
         complete_files = {file for (file,) in engine.execute(statement, [files, field_ids]).fetchall()}
+        if any("." in field.path for field in scan.dataset.fields if field.name in scan.checked_fields):
+            statement = "SELECT file_name FROM parquet_kv_metadata($1) WHERE key = encode($2)"
+            complete_files &= {file for (file,) in engine.execute(statement, [files, *ARRAYS_FOOTER]).fetchall()}
     if complete_files.issuperset(files):
         return files
     from tiering.lifecycle.documents import read_file_batches  # deferred, as this is rarely needed

@@ -15,6 +15,7 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle.schema import PlannedRead
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import time_axis
 from tiering.policy import trading_names
@@ -113,6 +114,8 @@ class DatasetScan(ABC):
         shows_exact: Whether the statement mentions `_exact`, the JSON column for values that Parquet cannot represent.
         newest: Set if the query needs only the newest rows, so that fetching can stop early.
         time_zone: The time zone in which DuckDB runs the statement. Rows are always fetched in UTC.
+        checked_fields: The fields of documents in which a value of another type fails the read (document_values.py).
+        compared_texts: The text fields of documents that the statement compares by their bytes.
     """
 
     dataset: Dataset
@@ -129,6 +132,8 @@ class DatasetScan(ABC):
     shows_exact: bool = False
     newest: NewestNeed | None = None
     time_zone: str = "UTC"
+    checked_fields: frozenset[str] = frozenset()
+    compared_texts: frozenset[str] = frozenset()
 
     @staticmethod
     @abstractmethod
@@ -141,6 +146,11 @@ class DatasetScan(ABC):
         return replace(
             self, bounds=(BoundFilter(self.dataset.time_column, "<", (earliest_time,)),), now=None, newest=None
         )
+
+    @property
+    def planned_read(self) -> PlannedRead:
+        """The columns and time ranges that must be in step with the table."""
+        return PlannedRead(self.dataset, [column.field_id for column in self.columns], self.overlaps)
 
     @property
     def pushed_bounds(self) -> tuple[BoundFilter, ...]:
@@ -160,22 +170,9 @@ class DatasetScan(ABC):
         return []
 
     @property
-    def postgres_text_columns(self) -> list[str]:
-        """The names of the query's columns that DuckDB receives as text, although they have another type."""
-        return []
-
-    @property
-    def rewritten_columns(self) -> list[str]:
-        """The names of the query's columns on which a condition is right only once the statement is rewritten."""
-        return self.postgres_text_columns
-
-    @property
     @abstractmethod
-    def half_typed_columns(self) -> set[str]:
-        """The columns in which NULL may stand for a value that does not fit the column's type, such as a numeric NaN.
-
-        The real value is then in the JSON column `_exact`.
-        """
+    def rewritten_columns(self) -> list[str]:
+        """The columns that are stored as text, on which a condition is right only in the statement itself."""
 
     @property
     @abstractmethod
@@ -322,7 +319,7 @@ def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any
     if memory_limit == memory.AUTO:
         memory_limit = f"{memory.default_limit_bytes()}B"
     with temporary_directory("tiering-query-", stores.scratch_dir) as spill_dir:
-        engine = duck.duckdb_connection(None, memory_limit=memory_limit, threads=threads)
+        engine = duck.duckdb_connection(memory_limit=memory_limit, threads=threads)
         try:
             with duck.map_errors("open", "DuckDB"):
                 engine.execute(f"SET temp_directory = {quote_literal(spill_dir)}")
@@ -331,7 +328,7 @@ def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any
                 # Otherwise one thread reads the tiers in turn, and another spins while it waits for the lake.
                 engine.execute("SET preserve_insertion_order = false")
                 # A lake file never changes, and some queries read it twice.
-                engine.execute("SET parquet_metadata_cache = true; SET enable_http_metadata_cache = true")
+                engine.execute("SET parquet_metadata_cache = true")
             yield engine
         finally:
             engine.close()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, partial
@@ -16,10 +15,10 @@ from operator import add
 
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
+from tiering.lifecycle.schema import require_in_step, require_no_new_migration
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.query import tables
 from tiering.query.cutoffs import are_enough, count_newest_rows, cut_scan, list_cutoffs
-from tiering.query.defaults import report_value_changes
 from tiering.query.engine import DatasetScan, Progress, single_threaded
 from tiering.query.kinds import TableScan
 from tiering.query.replicas import open_replica
@@ -124,21 +123,30 @@ def count_access(stores: Stores, scan: DatasetScan, begins: Sequence[datetime]) 
 def _fetch_tables(
     engine: duck.Connection, stores: Stores, scans: Sequence[TableScan], progress: Progress
 ) -> UnitBegins:
-    with ExitStack() as reports:
-        for scan in scans:
-            if scan.dataset.is_tiered:
-                reports.enter_context(report_value_changes(stores, scan))
-        with single_threaded(engine), tables.open_snapshot(stores, _list_names(scans)) as snapshot:
-            units = {scan.dataset.name: scan.load_rows(engine, stores, snapshot, progress) for scan in scans}
-        for scan in scans:  # the snapshot does not wait for the lake
-            tables.add_cold_units(engine, stores, scan, units[scan.dataset.name], progress)
+    for scan in scans:
+        if scan.dataset.is_tiered:
+            require_no_new_migration(stores, scan.planned_read)
+    with single_threaded(engine), tables.open_snapshot(stores, _list_names(scans)) as snapshot:
+        units = {scan.dataset.name: scan.load_rows(engine, stores, snapshot, progress) for scan in scans}
+    for scan in scans:  # the snapshot does not wait for the lake
+        tables.add_cold_units(engine, stores, scan, units[scan.dataset.name], progress)
     return {name: scanned_units.begins for name, scanned_units in units.items()}
 
 
 def _fetch_documents(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: Progress) -> UnitBegins:
     from tiering.query import documents  # imports MongoDB's driver
 
-    return {scan.dataset.name: documents.fetch(engine, stores, scan, progress)}
+    # MongoDB is outside the ledger's snapshot, so a delete could begin or end during the read.
+    require_finished_work(stores, scan)
+    begins = documents.fetch(engine, stores, scan, progress)
+    require_finished_work(stores, scan)
+    return {scan.dataset.name: begins}
+
+
+def require_finished_work(stores: Stores, scan: DatasetScan) -> None:
+    """Fail if an unfinished delete or undo has changed only some of the documents that a scan needs."""
+    with stores.warm.transaction("query", scan.dataset.name, read_only=True) as ledger:
+        require_in_step(stores, ledger, scan.planned_read)
 
 
 def _fetch_from_replica(

@@ -18,7 +18,6 @@ from tiering.model.kinds import select_by_kind
 from tiering.query import tables
 from tiering.query.defaults import lake_defaults
 from tiering.query.engine import (
-    KINDS_WITH_SPECIALS,
     BoundFilter,
     ColumnDefaults,
     DatasetScan,
@@ -62,13 +61,8 @@ class TableScan(DatasetScan):
 
     @property
     @override
-    def postgres_text_columns(self) -> list[str]:
+    def rewritten_columns(self) -> list[str]:
         return [column.name for column in self.visible_columns if column.kind is Kind.EXACT_TEXT]
-
-    @property
-    @override
-    def half_typed_columns(self) -> set[str]:
-        return {column.name for column in self.columns if column.kind in KINDS_WITH_SPECIALS}
 
     @property
     @override
@@ -149,11 +143,6 @@ class DocumentScan(DatasetScan):
     @override
     def rewritten_columns(self) -> list[str]:
         return [ID_COLUMN, *(field.name for field in self.dataset.fields if field.kind is Kind.EXACT_TEXT)]
-
-    @property
-    @override
-    def half_typed_columns(self) -> set[str]:
-        return {field.name for field in self.dataset.fields}
 
     @property
     @override

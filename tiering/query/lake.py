@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tiering import errors
-from tiering.query.damage import describe_damage, find_damaged_object
+from tiering.lifecycle.plan import FindingCode
 from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted
@@ -48,10 +49,12 @@ def choose_files(
     files = [record.location for record in cold]
     if not files:
         return files, ColumnDefaults()
-    duck.connect_to_files(engine, stores.objects, files)
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         suspects = list_damaged(connection)
         compacted = list_compacted(connection, scan.dataset.name)
+    objects = [LiveObject.of_unit(record) for record in cold]
+    objects = [replace(file, problem=FindingCode.WRONG_HASH) if file.location in suspects else file for file in objects]
+    duck.add_lake_files(engine, stores, objects)
     defaults = scan.lake_defaults(engine, stores, files)
     # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
     unit_files = set(files)
@@ -60,10 +63,7 @@ def choose_files(
     if defaults.typed or defaults.renamed or not (usable_files and _are_files_readable(engine, stores, usable_files)):
         usable_files = []
     replaced_parts = {part for file in usable_files for part in file.parts}
-    unit_objects = [LiveObject.of_unit(record) for record in cold if record.location not in replaced_parts]
-    if damaged_file := find_damaged_object(engine, stores, unit_objects, suspects):
-        raise describe_damage("read", damaged_file)
-    files = [*(file.location for file in usable_files), *(file.location for file in unit_objects)]
+    files = [*(file.location for file in usable_files), *(file for file in files if file not in replaced_parts)]
     if sum(record.size_bytes for record in cold) > CACHED_BYTES_MAX:
         with duck.map_errors("open", "DuckDB"):
             engine.execute("SET enable_external_file_cache = false")
@@ -71,16 +71,14 @@ def choose_files(
 
 
 def _are_files_readable(engine: duck.Connection, stores: Stores, files: Sequence[CompactedFile]) -> bool:
-    """Return whether compacted Parquet files are undamaged and have their recorded row count.
+    """Return whether compacted Parquet files have an intact footer with their recorded row count.
 
     A bad file is not an error, because the query can read the smaller files that it was made from. DuckDB caches the
     footers that this check reads.
     """
-    duck.connect_to_files(engine, stores.objects, [file.location for file in files])
     objects = [LiveObject(file.dataset, None, file.location, file.size_bytes, file.sha256) for file in files]
+    duck.add_lake_files(engine, stores, objects)
     try:
-        if find_damaged_object(engine, stores, objects, ()):
-            return False
         with duck.map_errors("read", files[0].dataset):
             statement = "SELECT sum(num_rows) FROM parquet_file_metadata($1)"
             (count,) = engine.execute(statement, [[file.location for file in files]]).fetchall()[0]

@@ -9,8 +9,11 @@ a false match, so any duplicates are then confirmed in a single snapshot.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -20,15 +23,23 @@ from tiering.lifecycle.lake import is_deep_archived
 from tiering.lifecycle.plan import FindingCode, FsckFinding
 from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset, Kind
+from tiering.model.choices import QueryEngine
 from tiering.model.text import plural
+from tiering.model.unfinished import Staleness
 from tiering.query.api import query
+from tiering.query.auto.api import run_query
 from tiering.query.engine import quote_identifier
 from tiering.query.export.spool import open_spool
+from tiering.query.postgres.binding import has_word
+from tiering.query.postgres.loading import QueryOptions
 from tiering.query.repeated_hashes import has_shared_hash
+from tiering.query.statement import InexactValues
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.unique_indexes import UniqueIndex, list_unguarded_indexes
 from tiering.stores.progress import Progress
 from tiering.stores.scratch_space import HINT as SCRATCH_HINT
+
+log = logging.getLogger(__name__)
 
 EXAMPLES_MAX = 5
 SEARCH_MEMORY = "128MB"
@@ -64,17 +75,18 @@ def _list_indexes(stores: Stores, dataset: Dataset) -> list[UniqueIndex]:
     return indexes
 
 
+def _uses_text_columns(stores: Stores, dataset: Dataset, index: UniqueIndex) -> bool:
+    """Return whether the search needs a column that is stored as text, such as citext, whose hashes would mislead."""
+    names = [column.name for column in read_layout(stores, dataset).live if column.kind is Kind.EXACT_TEXT]
+    expressions = index.condition if index.is_plain else f"{index.values} {index.condition}"
+    return any(name in (*index.parts, *dataset.key) or has_word(expressions, name) for name in names)
+
+
 def _may_have_duplicates(stores: Stores, dataset: Dataset, index: UniqueIndex) -> bool:
     rows = f"FROM {quote_identifier(dataset.name)} WHERE {index.condition}"
     progress = Progress("read the keys of", dataset.name)
     search = partial(query, stores, is_piecewise=True, progress=lambda _, row_count: progress.advance(row_count))
     key = ", ".join(map(quote_identifier, dataset.key))
-    text_names = [column.name for column in read_layout(stores, dataset).live if column.kind is Kind.EXACT_TEXT]
-    if any(
-        name in (*index.parts, *dataset.key) or (not index.is_plain and name in index.values) for name in text_names
-    ):
-        # Equal values of such a type, like citext, can differ as text and so in their hashes.
-        return bool(search(f"SELECT 1 {rows} GROUP BY {index.values} HAVING count(*) > 1 LIMIT 1").num_rows)
     owner = f"hash({key})"  # an updated row can be seen twice, but with the same key
     if dataset.append_only or index.name == _POLICY_KEY:
         owner = "(row_number() OVER ())::UBIGINT"
@@ -83,7 +95,7 @@ def _may_have_duplicates(stores: Stores, dataset: Dataset, index: UniqueIndex) -
         statement = f"SELECT hash({index.values}) AS value, {owner} AS owner {rows}"
         try:
             search(statement, memory_limit=SEARCH_MEMORY, spool=spool)
-        except errors.StoreFull:  # long values, or the large row groups of an old release
+        except errors.StoreFull:  # long values, or large row groups
             search(statement, spool=spool)
         pairs = (np.column_stack(batch.columns) for batch in spool.to_batches())
         try:
@@ -92,14 +104,32 @@ def _may_have_duplicates(stores: Stores, dataset: Dataset, index: UniqueIndex) -
             raise errors.StoreFull("compare the keys of", dataset.name, str(exc), SCRATCH_HINT) from exc
 
 
+def _list_duplicates(stores: Stores, dataset: Dataset, index: UniqueIndex) -> list[list[Any]]:
+    """List a few duplicate values of an index, each followed by the number of all such values."""
+    groups = f"WHERE {index.condition} GROUP BY {index.values} HAVING count(*) > 1"
+    select_list = f"{index.values}, count(*) OVER ()"
+    clauses = f"{groups} ORDER BY {index.values} LIMIT {EXAMPLES_MAX}"
+    if not _uses_text_columns(stores, dataset, index):
+        with suppress(InexactValues):  # such as an infinite time in a key
+            if not _may_have_duplicates(stores, dataset, index):
+                return []
+            return _as_lists(query(stores, f"SELECT {select_list} FROM {quote_identifier(dataset.name)} {clauses}"))
+    table = ".".join(map(quote_identifier, dataset.hot_table.split(".", 1)))
+    run = partial(run_query, stores, engine=QueryEngine.AUTO, options=QueryOptions(None, log.warning))
+    # Without the sort, DuckDB can do the search for more types, such as enums.
+    if not _as_lists(run(f"SELECT 1 FROM {table} {groups} LIMIT 1").rows):
+        return []
+    return _as_lists(run(f"SELECT {select_list} FROM {table} {clauses}").rows)
+
+
+def _as_lists(rows: pa.Table) -> list[list[Any]]:
+    return [list(row) for row in zip(*(column.to_pylist() for column in rows.columns), strict=True)]
+
+
 def _check_index(stores: Stores, dataset: Dataset, index: UniqueIndex) -> Iterator[FsckFinding]:
-    statement = f"""SELECT {index.values}, count(*) OVER () FROM {quote_identifier(dataset.name)}
-                    WHERE {index.condition} GROUP BY {index.values} HAVING count(*) > 1
-                    ORDER BY {index.values} LIMIT {EXAMPLES_MAX}"""
+    stores = stores.tolerating(dataset, *Staleness)
     try:
-        if not _may_have_duplicates(stores, dataset, index):
-            return
-        rows = [list(row.values()) for row in query(stores, statement).to_pylist()]
+        rows = _list_duplicates(stores, dataset, index)
     except errors.PermanentError as exc:
         if index.is_plain and set(index.parts) == set(dataset.table_key):
             raise

@@ -14,6 +14,7 @@ from tiering import errors
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.model.time_axis import DATED_RANGE
 from tiering.policy.spans import EPOCH
+from tiering.query.document_values import add_field_checks
 from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, quote_literal
 from tiering.query.kinds import scan_class_of
 from tiering.query.numbers.constants import classify_constants, list_candidate_ids, stands_for_value
@@ -70,13 +71,16 @@ def plan_scan(
         value_bounds=tuple(bound for bound in bounds if not _compares_stored_key(dataset, bound)),
         time_zone=time_zone,
     )
+    if dataset.form is Form.DOCUMENTS:
+        scan = add_field_checks(scan, select, need)
     if dataset.is_tiered and kinds.get(dataset.time_column) in _ORDERED_TIME_KINDS:
         begins = [replace(scan, bounds=tuple(use_bounds)).begin for use_bounds in bounds_by_use]
         newest = find_newest_need(select, need.uses, begins, dataset.time_column, scan.rewritten_columns)
         scan = replace(scan, newest=newest)
     is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible_columns)
     is_widened = len(need.uses) > 1 or any(condition.days_after for condition in need.uses[0].filters)
-    if need.wants_exact or not is_plain or is_widened:
+    is_in_subquery = need.uses[0].table is not select.get("from_table")
+    if need.wants_exact or not is_plain or is_widened or is_in_subquery:
         return scan
     summary = scan.find_summary(select)
     if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATING_KINDS for bound in bounds):

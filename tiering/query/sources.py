@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from tiering.lifecycle.definitions import require_definition
@@ -12,8 +11,9 @@ from tiering.policy.kinds import row_datasets
 from tiering.policy.sources import OWN_SCHEMAS
 from tiering.query.kinds import scan_class_of
 from tiering.query.plan.references import find_table_references, redirect_references
-from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Node, is_view_reference
+from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Node, is_view_reference, removed_dataset_error
 from tiering.query.stores import catalog
+from tiering.stores.ledger.definitions import list_removed_datasets
 from tiering.stores.opening import Stores
 
 
@@ -25,9 +25,7 @@ class QuerySource:
     columns: tuple[Column, ...]
 
 
-def resolve_sources(
-    stores: Stores, select: Node, warn: Callable[[str], None], *, allows_untiered: bool
-) -> dict[str, QuerySource]:
+def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> dict[str, QuerySource]:
     """Resolve a statement's table names to datasets, and rewrite the statement to read their DuckDB views.
 
     Return the sources by view name. Unknown names are left for DuckDB to report.
@@ -47,7 +45,7 @@ def resolve_sources(
         if dataset is None and is_view_reference(reference):
             dataset = datasets.get(trading_names.QUERY_VIEWS[name] if is_trading_view else name)
         if dataset is None:
-            _refuse_dataset_without_table(stores, reference)
+            refuse_dataset_without_table(stores, reference)
             continue
         if dataset.name not in sources:
             if dataset.is_tiered:
@@ -55,13 +53,13 @@ def resolve_sources(
             sources[dataset.name] = QuerySource(dataset, scan_class_of(dataset).read_columns(stores, dataset, select))
         if is_trading_view:
             _rename_time_column(reference, sources[dataset.name])
-            _warn_about_daily_bars(stores, name, dataset, warn)
+            require_all_bars(stores, name, dataset)
         targets.append((reference, dataset.name))
     redirect_references(select, targets)
     return sources
 
 
-def _refuse_dataset_without_table(stores: Stores, reference: Node) -> None:
+def refuse_dataset_without_table(stores: Stores, reference: Node) -> None:
     """Raise BadQuery if a name refers to a dataset that cannot be queried, such as a dataset of files.
 
     DuckDB would only report that the table does not exist.
@@ -77,19 +75,25 @@ def _refuse_dataset_without_table(stores: Stores, reference: Node) -> None:
         raise BadQuery("query", "SQL", f"{dataset.name} stays in {dataset.hot}, and is not tiered", hint)
 
 
-def _warn_about_daily_bars(stores: Stores, view: str, dataset: Dataset, warn: Callable[[str], None]) -> None:
-    """Warn if a query reads a view of stock price bars, but the daily bars are stored in a separate dataset.
+def require_all_bars(stores: Stores, view: str, dataset: Dataset) -> None:
+    """Raise BadQuery if a query reads the view of stock price bars, but the daily bars are in a separate dataset.
 
-    The view omits that dataset, because a bar that is in both datasets would appear twice.
+    The view cannot include that dataset, because a bar that is in both datasets would appear twice.
     """
     daily = stores.policies.dataset(trading_names.PLATFORM_BARS)
     if dataset.name != trading_names.BARS or daily is None:
         return
     if catalog.may_have_rows(stores.hot, daily.hot_table) or stores.ledger.units(daily.name, fingerprints=False):
-        warn(
-            f"{view} has only the rows of {dataset.name}, not the daily bars in {daily.name}. "
-            f"For both, read `(FROM {dataset.name} UNION ALL BY NAME FROM {daily.name})`."
-        )
+        cause = f"{view} would have only the rows of {dataset.name}, and lack the daily bars in {daily.name}"
+        hint = f"Read {dataset.name}, {daily.name}, or a UNION of both. Their time column is {dataset.time_column}."
+        raise BadQuery("query", "SQL", cause, hint)
+
+
+def list_removed_tables(stores: Stores) -> dict[str, str]:
+    """Map the table of each dataset that has moved rows, but is no longer in the policy, to the dataset's name."""
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        removed = list_removed_datasets(connection, {dataset.name for dataset in stores.policies.datasets})
+    return {source: name for name, source in removed.items()}
 
 
 def _rename_time_column(reference: Node, source: QuerySource) -> None:
@@ -133,6 +137,9 @@ def _find_in_postgres(stores: Stores, reference: Node, allows_untiered: bool) ->
         raise BadQuery(
             "query", "SQL", cause, f"To include the moved rows, read the dataset {datasets[table].name} instead."
         )
+    for table, removed_name in list_removed_tables(stores).items():
+        if table in relation.relatives:
+            raise removed_dataset_error(removed_name)
     if not relation.is_stored:
         hint = "Query the underlying tables directly. A view of a tiered table shows only the hot rows."
         raise BadQuery("query", "SQL", f"{relation.name} is a view or has rows on a foreign server", hint)

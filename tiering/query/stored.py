@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.lake import require_all_readable
-from tiering.lifecycle.schema import read_layout, require_not_replaced
+from tiering.lifecycle.schema import read_layout
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
 from tiering.model.table_time import time_axis
@@ -32,7 +32,7 @@ from tiering.query.engine import (
     quote_identifier,
     quote_literal,
 )
-from tiering.query.fetching import UNITS_HEATED_MAX
+from tiering.query.fetching import UNITS_HEATED_MAX, require_finished_work
 from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
 from tiering.query.staging import fill_table
@@ -75,6 +75,7 @@ class ResultSelection:
         columns: Maps each column's name to the PostgreSQL type that the caller expects.
         ranks: The key columns that order rows with the same time. Each has a function that maps the column's values, as
             text, to their sort positions.
+        time_rank: Such a function for the time column. It is needed if a column of ULIDs also has other text.
     """
 
     columns: Mapping[str, str]
@@ -82,6 +83,7 @@ class ResultSelection:
     ranks: Mapping[str, Callable[[list[str]], Mapping[str, int]]]
     newest_first: bool
     limit: int
+    time_rank: Callable[[list[str]], Mapping[str, int]]
 
 
 def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSelection, now: datetime) -> pa.Table:
@@ -90,7 +92,6 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
     The last column, `_exact`, is JSON with the values that do not fit their column's type. Raises the same errors as
     `query`.
     """
-    require_not_replaced(stores, dataset, "read")  # an application would not see a warning
     names = {*selection.columns, *dataset.key, *(equality.column for equality in selection.filters)}
     columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in names}
     types = {name: without_schema(column.pg_type) for name, column in columns.items()}
@@ -115,14 +116,18 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
             selection.filters, key=lambda equality: not _can_use_literals(columns[equality.column], equality)
         ):
             rows += f" AND {_filter_condition(engine, rows, columns[equality.column], equality)}"
-        order = [quote_identifier(dataset.time_column)]
+        time = quote_identifier(dataset.time_column)
+        is_collated = _has_other_text(engine, rows, dataset)
+        order = [
+            _rank_expression(engine, rows, columns[dataset.time_column], selection.time_rank) if is_collated else time
+        ]
         for name, rank in selection.ranks.items():
             order += _sort_expressions(engine, rows, columns[name], rank)
         select_list = ", ".join(map(quote_identifier, (*selection.columns, EXACT_COLUMN)))
         direction = " DESC" if selection.newest_first else ""
-        if selection.limit and any(columns[name].kind in _LONG_KINDS for name in {*selection.columns} - {*dataset.key}):
+        is_wide = any(columns[name].kind in _LONG_KINDS for name in {*selection.columns} - {*dataset.key})
+        if selection.limit and is_wide and not is_collated:
             # DuckDB's top-N keeps 10,000 candidates of any size, so the last time is found first.
-            time = order[0]
             edge = ">= (SELECT min" if selection.newest_first else "<= (SELECT max"
             first_times = f"SELECT {time} FROM {rows} ORDER BY 1{direction} LIMIT {selection.limit}"
             rows += f" AND {time} {edge}({time}) FROM ({first_times}))"
@@ -189,13 +194,25 @@ def _sort_expressions(
     if column.kind in KINDS_WITH_SPECIALS:  # -infinity is first; infinity and then NaN are last
         exact = exact_member(column.name)
         return [f"CASE WHEN {exact} IS NULL THEN 0 WHEN {exact} LIKE '-%' THEN -1 ELSE 1 END", name, exact]
-    if column.kind is not Kind.EXACT_TEXT:
-        return [name]
+    return [_rank_expression(engine, rows, column, rank) if column.kind is Kind.EXACT_TEXT else name]
+
+
+def _has_other_text(engine: duck.Connection, rows: str, dataset: Dataset) -> bool:
+    """Return whether a column of ULIDs has other characters too, which its collation may not sort by their bytes."""
+    alphabet = time_axis(dataset).alphabet
+    test = f"ltrim({quote_identifier(dataset.time_column)}, {quote_literal(alphabet)}) <> ''"
+    return bool(alphabet and engine.execute(f"SELECT 1 FROM {rows} AND {test} LIMIT 1").fetchall())
+
+
+def _rank_expression(
+    engine: duck.Connection, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]
+) -> str:
+    name = quote_identifier(column.name)
     ranks = rank(_distinct_texts(engine, rows, column)[0].to_pylist())
     table = f"ranks {column.field_id}"
     arrays = {"stored text": pa.array(ranks, pa.string()), "rank": pa.array(ranks.values(), pa.int64())}
     engine.register(table, pa.table(arrays))
-    return [f'(SELECT r.rank FROM {quote_identifier(table)} AS r WHERE r."stored text" = t.{name})']
+    return f'(SELECT r.rank FROM {quote_identifier(table)} AS r WHERE r."stored text" = t.{name})'
 
 
 def read_lake_documents(
@@ -222,6 +239,7 @@ def read_lake_documents(
         literals = ", ".join(map(_quote_with_nul, values)) or "NULL"
         tests.append(f"({quote_identifier(name)} IN ({literals}) OR {quote_identifier(name)} IS NULL)")
     is_equal = " AND ".join(f"{quote_identifier(name)} IS NOT NULL" for name in texts) or "true"
+    require_finished_work(stores, scan)
     with open_stored_view(stores, scan, is_fetched=False) as engine:
         for place in ("late", "hot", "sealed", "warm"):
             fill_table(engine, scan, place, (), lambda *_: None)

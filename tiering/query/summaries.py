@@ -6,7 +6,7 @@ plan/aggregates.py decides how a SELECT is split.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -57,7 +57,7 @@ def add_results(
     """Store the aggregates that PostgreSQL has computed in DuckDB, and return whether they can be used.
 
     If one of them is a value that DuckDB cannot represent, such as a numeric NaN, nothing is stored. The query must
-    then fetch the individual rows, so that it can warn about that value.
+    then fetch the individual rows, so that it notices that value.
     """
     assert scan.summary, "only then are there results"
     fill_table(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
@@ -99,20 +99,6 @@ def select_latest_times(scan: DatasetScan) -> str:
     time = next(column for column in scan.columns if column.name == scan.dataset.time_column)
     result = scan.summary.result_column(ColumnAggregate("max", time))
     return f"SELECT {quote_identifier(result.name)} FROM {_summary_table(scan)}"
-
-
-def select_values(scan: DatasetScan, names: Collection[str]) -> list[str]:
-    """Return DuckDB SELECTs of the values of the columns `names` in PostgreSQL's pushed-down aggregation.
-
-    There is one `SELECT … AS value` for each GROUP BY column and each sum, minimum or maximum.
-    """
-    if not scan.summary:
-        return []
-    columns = [column for column in scan.summary.groups if column.name in names]
-    for measure in scan.summary.measures:
-        if measure.column and measure.column.name in names and measure.function != "count":
-            columns.append(scan.summary.result_column(measure))
-    return [f"SELECT {quote_identifier(column.name)} AS value FROM {_summary_table(scan)}" for column in columns]
 
 
 def _summary_table(scan: DatasetScan) -> str:

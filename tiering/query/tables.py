@@ -17,10 +17,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.lake import require_all_readable
-from tiering.lifecycle.schema import column_aligner, warm_columns
+from tiering.lifecycle.schema import column_aligner, require_in_step, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
-from tiering.query.defaults import warn_of_unknown_values
+from tiering.query.defaults import require_known_values
 from tiering.query.engine import DatasetScan, Progress, define_view
 from tiering.query.key_ranges import skip_by_key
 from tiering.query.lake import open_files
@@ -118,6 +118,7 @@ def load_rows(
     warm = snapshot.warm
     summaries.reset_table(engine, scan)
     require_every_row(hot, scan.dataset)
+    require_in_step(stores, warm, scan.planned_read)
     late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.relation_exists(hot, p)]
     attached = _bounded_partitions(hot, scan, partitions.hot_parent(scan.dataset))
     sealed = _bounded_partitions(hot, scan, partitions.sealed_parent(name))
@@ -171,7 +172,7 @@ def add_cold_units(
     if scan.now:
         require_all_readable(stores, cold, scan.now)
     define_view(engine, scan, *open_files(engine, stores, scan, cold), has_newer_versions=units.has_newer_versions)
-    warn_of_unknown_values(engine, scan)
+    require_known_values(engine, stores, scan)
     progress("cold files", len(cold))
 
 

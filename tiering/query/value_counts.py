@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from tiering.model import Dataset, Form, Kind
+from tiering.model.unfinished import Staleness
 from tiering.query.api import open_stored_view
 from tiering.query.engine import RowFilter, exact_member, quote_identifier
 from tiering.query.kinds import DocumentScan, scan_class_of
@@ -50,6 +51,7 @@ def count_values(
     kind = columns[name].kind
     select = count_statement(dataset.name, name, kind, is_filtered=texts is not None)
     parameters = [] if texts is None else [list(texts)]
+    stores = stores.tolerating(dataset, *Staleness)
     with open_stored_view(stores, scan, memory_limit=MEMORY_LIMIT, may_use_replica=False) as engine:
         for batch in stream_result(engine, select, parameters, ("VARCHAR", "BOOLEAN", "BIGINT")):
             counts = zip(*(column.to_pylist() for column in batch.columns), strict=True)

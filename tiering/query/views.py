@@ -1,21 +1,21 @@
 """Define the DuckDB view through which a user's SQL statement reads a dataset.
 
-This module also searches the view's rows for values that call for a warning about the query's result.
+This module also searches the view's rows for values that would make the query's result wrong.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from typing import Any
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.model.text import plural
-from tiering.query import summaries
-from tiering.query.engine import DatasetScan, quote_identifier, quote_literal
+from tiering.query.engine import KINDS_WITH_SPECIALS, DatasetScan, quote_identifier, quote_literal
 from tiering.query.plan.syntax import DatasetNeed
-from tiering.query.plan.text_types import WIDE_DIGITS
 from tiering.query.stores import duck
+
+WIDE_DIGITS = 19
+"""The smallest DECIMAL precision for which DuckDB uses 128 bits. Smaller decimals overflow at 18 digits."""
 
 
 @dataclass(slots=True)
@@ -70,7 +70,8 @@ class DatasetView:
         """
         columns = [c for c in self.scan.visible_columns if c.kind is Kind.DECIMAL]
         scales = [c.scale for c in columns]
-        if trims and columns:
+        # With other places than PostgreSQL's partial sums have, DuckDB would round those when it combines them.
+        if trims and columns and not self.scan.summary:
             places = (
                 f"max(length(rtrim(split_part({quote_identifier(c.name)}::VARCHAR, '.', 2), '0')))" for c in columns
             )
@@ -95,38 +96,8 @@ class DatasetView:
         statement = f"SELECT 1 FROM {self.stored_view} WHERE {condition} AND ({' OR '.join(tests)}) LIMIT 1"
         return bool(tests and self.engine.execute(statement, values).fetchall())
 
-    def has_null(self, names: Collection[str]) -> bool:
-        """Return whether one of these columns is NULL in a fetched row."""
-        return any(
-            self.engine.execute(f"SELECT 1 FROM ({select}) WHERE value IS NULL LIMIT 1", values).fetchall()
-            for select, values in self._select_values(names)
-        )
-
-    def list_texts(self, names: Collection[str], limit: int) -> list[str]:
-        """List up to `limit` distinct non-NULL values, as text, from each of the columns `names`."""
-        texts = []
-        for select, values in self._select_values(names):
-            statement = f"SELECT DISTINCT value::VARCHAR FROM ({select}) WHERE value IS NOT NULL LIMIT {limit:d}"
-            texts += [text for (text,) in self.engine.execute(statement, values).fetchall()]
-        return texts
-
-    def _select_values(self, names: Collection[str]) -> Iterator[tuple[str, list[Any]]]:
-        """Yield a `SELECT … AS value` and its parameters for each column in `names`.
-
-        Also yields SELECTs of PostgreSQL's partial aggregates, because some rows may exist only in that form.
-        """
-        condition, values = self.scan.condition
-        for column in self.scan.visible_columns:
-            if column.name in names:
-                yield (
-                    f"SELECT {quote_identifier(column.name)} AS value FROM {self.stored_view} WHERE {condition}",
-                    values,
-                )
-        for select in summaries.select_values(self.scan, names):
-            yield select, []
-
-    def missing_values(self) -> Iterator[str]:
-        """Yield a warning for each column with values that the statement saw as NULL because they do not fit its type.
+    def find_unheld_values(self) -> Iterator[str]:
+        """Describe each column with values that the statement saw as NULL because they do not fit its type.
 
         An example is a numeric NaN. Call this after the statement has run.
         """
@@ -149,7 +120,7 @@ class DatasetView:
         for name, count, example in result.fetchall():
             yield (
                 f"{dataset.name}.{name} has {plural(count, 'value')} that its type in a query cannot hold, such as "
-                f"{str(example)[:40]}. Filters, aggregates and results treat them as NULL; select `_exact` to get them."
+                f"{str(example)[:40]}"
             )
 
     def _lossy_columns(self) -> set[str]:
@@ -159,4 +130,4 @@ class DatasetView:
         """
         if self.need.wants_exact:
             return set()
-        return self.scan.half_typed_columns.intersection(self.need.columns)
+        return {c.name for c in self.scan.columns if c.kind in KINDS_WITH_SPECIALS}.intersection(self.need.columns)

@@ -256,7 +256,7 @@ def find_last_good_time(check: str) -> SearchResult:
 
 
 def plan_recovery(
-    to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = "", with_sessions: bool = True
+    to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = "", with_sessions: bool = False
 ) -> recover.RecoveryPlan:
     """Plan a recovery to the time `to` from the configured backups, without changing anything.
 

@@ -52,13 +52,13 @@ class ComposeRequest:
     stores: tuple[StoreName, ...] = ()
     timeline: int | None = None
     cluster: str = ""
-    with_sessions: bool = True
+    with_sessions: bool = False
 
     def __str__(self) -> str:
         options = [("to", self.to), *(("store", store) for store in self.stores)]
         options += [("timeline", str(self.timeline or "")), ("cluster", self.cluster)]
         text = " ".join(f"--{name} '{value}'" for name, value in options if value)
-        return text if self.with_sessions else f"{text} --no-sessions"
+        return f"{text} --sessions" if self.with_sessions else text
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,7 +183,8 @@ def run_probe_query(
         case StoreName.REDIS:
             return queries.query_redis(redis, spec.text, limit)
     try:
-        table = query(stores, queries.limited_query(spec.text, rows_max), timeout=limit, is_dry=is_dry)
+        statement = queries.limited_query(spec.text, rows_max)
+        table = query(stores, statement, timeout=limit, is_dry=is_dry, has_decimal_columns=True)
     except BadQuery as exc:
         raise queries.bad_probe_error("the lake", exc.cause) from exc
     summary = table[queries.SUMMARY][0].as_py() if table.num_rows and queries.SUMMARY in table.column_names else None

@@ -29,7 +29,7 @@ from tiering.backup.api import backups_for_destination
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import invalidate_cache
 from tiering.model.backup import StoreName
-from tiering.model.recovery import SESSIONS_WARNING, Recovered, RecoveryOutcome, Window, round_up_to_second
+from tiering.model.recovery import Recovered, RecoveryOutcome, Window, round_up_to_second
 from tiering.model.text import TimeStyle, format_time, markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.recovery import collations, finish, return_to_service
@@ -77,12 +77,7 @@ class RecoveryPlan:
     timeline: int | None = field(default=None, kw_only=True)
     is_latest: bool = field(default=False, kw_only=True)
     is_side_copy: bool = field(default=False, kw_only=True)
-    with_sessions: bool = field(default=True, kw_only=True)
-
-    @property
-    def revives_sessions(self) -> bool:
-        """Whether the plan restores Redis sessions, which undoes the logouts since the backup."""
-        return self.with_sessions and any(step.store is StoreName.REDIS for step in self.steps)
+    with_sessions: bool = field(default=False, kw_only=True)
 
     @property
     def moment(self) -> str:
@@ -119,8 +114,8 @@ class RecoveryPlan:
             for step in self.steps
         ]
         lines += [line for warning in self.warnings for line in ("", f"Warning: {warning}")]
-        if self.revives_sessions:
-            lines += ["", f"Warning: {SESSIONS_WARNING}"]
+        if self.with_sessions and any(step.store is StoreName.REDIS for step in self.steps):
+            lines += ["", "The user sessions in Redis are restored too."]
         if self.needs_approval:
             lines += ["", f"**Existing data will be overwritten.** To approve, write: `{self.phrase}`"]
         else:
@@ -330,7 +325,10 @@ class RecoveryRun:
             is_good = False
             if result and result.previous_contents:
                 text += f" To return to the earlier data, put {result.previous_contents} in the place of {place}."
-        self._recovered[source] = Recovered(backups.store, backups.redact(place), is_good, f"{backups.store}: {text}")
+        omitted = tuple(result.omitted) if result else ()
+        self._recovered[source] = Recovered(
+            backups.store, backups.redact(place), is_good, f"{backups.store}: {text}", omitted
+        )
         return self._recovered[source]
 
     def _require_postgres_recovered(self, source: str) -> None:

@@ -121,7 +121,9 @@ def _check_objects(
     logged_progress = LoggedProgress("scrub", "the lake", sum(live.size_bytes for live in objects), "object")
     with ThreadPoolExecutor(min(max(READERS_MIN, count_cores()), READERS_MAX), "scrub") as readers:
         try:
-            results = readers.map(partial(check_object, stores, is_recorded=False), objects)
+            results = readers.map(
+                partial(check_object, stores, is_recorded=False, saves_checksums=not dry_run), objects
+            )
             for count, (live, finding) in enumerate(zip(objects, results, strict=True), start=1):
                 if not dry_run:
                     record_check(stores, live, finding)

@@ -27,6 +27,7 @@ from tiering.regions.plan.status import DATABASES
 from tiering.regions.servers import open_fences
 from tiering.regions.stores.fence import WriteFence
 from tiering.settings import Settings
+from tiering.upgrade.readers.failover_journal import find_unrecorded_event
 
 _OPERATION = "abort the failover to"
 
@@ -115,9 +116,8 @@ class FailoverAbort:
                 f"Create .env.{region} with the settings of that region.",
             )
 
-        # An earlier release promotes without writing an entry first, so any database may have been requested.
-        if not approval.get("has_entries"):
-            event = PromotionEvent.PROMOTED if journal.read("open") else PromotionEvent.REQUESTED
+        if unrecorded := find_unrecorded_event(approval, is_open=bool(journal.read("open"))):
+            event = PromotionEvent(unrecorded)
             stores = [copy.store for copy in status.of(target).copies if copy.store.startswith(DATABASES)]
             entries = [*entries, *(JournalEntry(event, "", store) for store in stores)]
         return plan_abort(entries, status, target, approval["old"], journal.epoch)

@@ -11,7 +11,6 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup import back_up_migrated
 from tiering.embedded import (
     REGION,
     REGIONS,
@@ -33,6 +32,7 @@ from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import load_settings, read_policies
 from tiering.stores.objects.s3 import S3Objects
+from tiering.upgrade.stack.first_backup import back_up_migrated
 
 
 def _ignore_report(service: str, message: str) -> None:

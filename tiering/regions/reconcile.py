@@ -61,6 +61,5 @@ def reconcile_region(
             report(f"Not reconciled: {exc} Moves and the sweep wait until `tiering reconcile` has run in {region}.")
             return None
     # The application's own writes are not counted here, so the summary must not seem to be about them.
-    losses = f"; {plural(result.lost_rows, 'moved row')} could not be recovered" if result.losses else ""
-    report(f"reconciled the moved data: {plural(len(result.repairs), 'repair')}{losses}")
+    report(f"reconciled the moved data: {result.summary if result.losses else plural(len(result.repairs), 'repair')}")
     return result

@@ -24,14 +24,13 @@ from tiering.regions.stores.mongo import RegionMembers, election_obstacle
 from tiering.regions.stores.redis import RegionRedis, RegionRedisBeats
 from tiering.settings import RegionSettings, Settings, read_policies
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import RegionPostgres, read_role
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
+from tiering.upgrade.stack.stores.follower import find_follower_obstacle
 
 BEATS = 60
 """The number of heartbeats read from each store, which measures a lag of up to a minute to the second.
@@ -139,27 +138,13 @@ def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False)
         )
     role = Role.PRIMARY if member.is_primary else Role.COPY
     problem = "" if member.is_primary or is_manual else election_obstacle(member) or ""
-    if member.is_primary and not members.has_remote_members(member) and _was_fed_by_follower(member.server):
+    is_alone = member.is_primary and not members.has_remote_members(member)
+    if is_alone and (obstacle := find_follower_obstacle(member.server)):
         role = Role.COPY
-        problem = (
-            "this MongoDB is an earlier release's copy, not a member of the replica set: run `tiering stack up "
-            "--regions 2`"
-        )
+        problem = obstacle
     with closing(MongoDatabase(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
         return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem or "")
-
-
-def _was_fed_by_follower(server: MongoServer) -> bool:
-    """Return whether a server is an unpromoted copy that an earlier release filled from the oplog.
-
-    Such a copy has no unique indexes.
-    """
-    with map_errors("inspect", server.name):
-        return (
-            server.database(RECOVERY_DATABASE)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1})
-            is not None
-        )
 
 
 def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> StoreObservation | None:

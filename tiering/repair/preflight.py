@@ -12,11 +12,10 @@ from tiering.repair.graph import find_dataset, read_owner_keys
 from tiering.repair.stores import catalog
 from tiering.repair.stores.condition import CONDITION_HINT, build_select, parse_select
 from tiering.repair.stores.triggers import read_triggers, trigger_exists
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.rows.children import has_ancestors, hot_relation
-from tiering.stores.postgres.time_settings import may_differ_in_psql
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 log = logging.getLogger(__name__)
 
@@ -60,17 +59,13 @@ def check_table_request(stores: Stores, request: RepairRequest) -> None:
 
 def _check_condition(stores: Stores, request: RepairRequest, table: str) -> None:
     dataset = find_dataset(stores, table)
-    settings = read_sql_settings(stores.hot, stores.warm)
+    times = fetch_database_times(stores.hot)
     with stores.hot.transaction("select from", table, read_only=True) as connection:
         if dataset and not has_ancestors(connection, dataset):
             return
         relation = hot_relation(connection, dataset) if dataset else identifier(table)
         select = build_select(connection, relation, table.partition(".")[2], request.where)
-        code, cause = parse_select(connection, select, settings.used)
-    if not code:
-        with stores.hot.transaction("select from", table) as connection:
-            if may_differ_in_psql(connection, select, settings):
-                log.warning("%s", settings.warning)
+        code, cause = parse_select(connection, select, times)
     # The condition is about the earlier table, which may have had other columns.
     has_same_columns = not (request.into or catalog.has_dropped_columns(stores.hot, table))
     if code == _SYNTAX_ERROR or (has_same_columns and code.startswith(_WRONG_COLUMN_OR_TYPE)):

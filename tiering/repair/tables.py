@@ -18,7 +18,7 @@ from psycopg2 import sql
 from tiering import errors
 from tiering.lifecycle import list_tiered_units, retry_while_moving
 from tiering.model import Dataset, Unit
-from tiering.model.repair import DIFFERING, ExampleRow, RowState, TableDifference
+from tiering.model.repair import DIFFERING, TRIGGER_EFFECTS, ExampleRow, RowState, TableDifference
 from tiering.model.text import TimeStyle, format_time
 from tiering.query import retry_after_moves
 from tiering.repair import plan
@@ -40,10 +40,10 @@ from tiering.repair.stores.writes import WrongOutcome
 from tiering.repair.units import list_expired_units
 from tiering.repair.writer import TableWriter, create_pacer
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.postgres.connection import execute_format, identifier
 from tiering.stores.postgres.rows.catalog import referencing_keys
 from tiering.stores.postgres.rows.children import foreign_key
+from tiering.stores.postgres.time_settings import fetch_database_times
 from tiering.stores.progress import Progress
 
 
@@ -93,7 +93,7 @@ class TableComparison(Comparison):
         self._graph.keys = read_owner_keys(self.side)
         self._add_with_descendants(self._find_named_table())
         if self.request.where:
-            times = read_sql_settings(self.stores.hot, self.stores.warm).used
+            times = fetch_database_times(self.stores.hot)
             self._named.select_where(self.request.where, times)
             if self._follows_children:
                 self._graph.spread(Reference.select_children)
@@ -311,7 +311,7 @@ class TableComparison(Comparison):
         ):
             if triggers:
                 self.warnings.append(f"{text}: {plan.describe_triggers(triggers)}.")
-                self.unchecked.append("what triggers have done to other rows")
+                self.unchecked.append(TRIGGER_EFFECTS)
         if self.request.inserts:
             self.warnings += self._describe_relatives()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from importlib.resources import files
 
-LEDGER_VERSION = 7
+LEDGER_VERSION = 8
 """The ledger's schema version that this program reads and writes: the last revision in `stores/ledger/migrations`."""
 
 

@@ -10,11 +10,15 @@ RETURNS TABLE (begin_at timestamptz, end_at timestamptz, location text, row_coun
     WHERE dataset = of_dataset AND tier = 'cold' AND r.location IS NULL AND u.row_count > 0
 $$;
 
--- Their files in the reader's snapshot, as the lake service expects them.
-CREATE OR REPLACE FUNCTION tiering_cold.list_files(of_dataset text) RETURNS text
+-- Their files in the reader's snapshot, as the lake service expects them. It refuses to read a file that is listed as
+-- `unfinished` (lake_service/checks.py).
+CREATE OR REPLACE FUNCTION tiering_cold.list_files(of_dataset text, of_root text) RETURNS text
 LANGUAGE sql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-    SELECT coalesce(string_agg(concat_ws(' ', floor(date_part('epoch', begin_at))::bigint,
-                                         ceil(date_part('epoch', end_at))::bigint, location), E'\n'), '')
+    WITH unfinished AS MATERIALIZED (SELECT * FROM tiering.unfinished_ranges(of_root))
+    SELECT coalesce(string_agg(concat_ws(
+               ' ', floor(date_part('epoch', begin_at))::bigint, ceil(date_part('epoch', end_at))::bigint,
+               coalesce((SELECT 'unfinished' FROM unfinished WHERE begins < end_at AND ends > begin_at LIMIT 1), location)
+           ), E'\n'), '')
     FROM tiering_cold.lake_units(of_dataset)
 $$;
 
@@ -40,7 +44,8 @@ LANGUAGE plpgsql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $
 BEGIN
     RETURN current_user || ' ' || gen_random_uuid();
 END $$;
-GRANT EXECUTE ON FUNCTION tiering_cold.list_files, tiering_cold.require_lake_known, tiering_cold.new_scan_id TO PUBLIC;
+GRANT EXECUTE ON FUNCTION tiering_cold.list_files(text, text), tiering_cold.require_lake_known,
+    tiering_cold.new_scan_id TO PUBLIC;
 
 -- A condition that the integer and UUID keys of all cold rows in a range meet (stores/ledger/key_ranges.py). Every role
 -- can read a constraint, so the bounds are rounded outward, and a single number gets none. Nor does a table with

@@ -1,5 +1,5 @@
--- The functions that the live views call (lifecycle/schema/live_view.py), in both databases. Each runs with its caller's
--- privileges and looks up nothing outside pg_catalog, so SELECT on a view is all that a reader needs.
+-- The functions that the live views call (lifecycle/schema/live_view.py), in both databases. Each either reads only
+-- pg_catalog or runs with its owner's privileges, so SELECT on a view is all that a reader needs.
 
 CREATE OR REPLACE FUNCTION live.deny(message text, hint text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
@@ -32,10 +32,110 @@ BEGIN
         USING ERRCODE = 'object_not_in_prerequisite_state', HINT = pg_catalog.format('SET %s = %L', name, needed);
 END $$;
 
-CREATE OR REPLACE FUNCTION live.warn(message text, hint text) RETURNS boolean
+CREATE OR REPLACE FUNCTION live.refuse_stale(message text, hint text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
 BEGIN
-    RAISE WARNING USING MESSAGE = message, HINT = hint;
+    RAISE EXCEPTION USING ERRCODE = 'object_not_in_prerequisite_state', MESSAGE = message, HINT = hint;
+END $$;
+
+-- Identify the migration or update that a table's moved rows have not followed in the reader's snapshot. NULL if there
+-- is none. Only for the ledger's database, like the next two functions (lifecycle/schema/live_staleness.py).
+CREATE OR REPLACE FUNCTION live.digest_changes(of_dataset text) RETURNS text
+LANGUAGE plpgsql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (SELECT encode(sha256(textsend(concat(
+                state -> 'changes', state -> 'open_update', state -> 'conversion',
+                -- Moves go on during an update, whose range does not depend on them.
+                CASE WHEN state -> 'changes' <> '[]' OR state #> '{conversion,is_finished}' = 'false'
+                     THEN state -> 'horizon' END))), 'hex')
+            FROM tiering.table_evidence
+            WHERE dataset = of_dataset AND (state -> 'changes' <> '[]' OR state -> 'open_update' <> 'null'
+                                            OR state #> '{conversion,is_finished}' = 'false'));
+END $$;
+
+-- Fail after a migration, or during an update, that the view does not know of. It cannot wait for a query to meet a
+-- moved row, because a filter on old values could skip them all. `known` is the digest from the view's creation.
+-- The view of a child table passes its parent, and the columns that it copies. `hot` is NULL in another database.
+CREATE OR REPLACE FUNCTION live.check_migrations(of_dataset text, hot regclass, known text, of_columns text[])
+RETURNS boolean LANGUAGE plpgsql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    state     jsonb := (SELECT e.state FROM tiering.table_evidence e WHERE dataset = of_dataset);
+    table_oid text  := split_part(state #>> '{facts,identity}', '.', 2);
+    begun     jsonb := state -> 'open_update';
+    cause     text;
+BEGIN
+    IF state -> 'changes' <> '[]' THEN
+        IF live.digest_changes(of_dataset) <> known AND EXISTS (
+            SELECT FROM jsonb_array_elements(state -> 'changes') change
+            WHERE of_columns IS NULL
+               OR state #>> ARRAY['facts', 'columns', change ->> 'field_id', 'name'] = ANY(of_columns)
+        ) THEN
+            cause := format('the moved rows of %s have not followed a migration', of_dataset);
+        END IF;
+    ELSIF jsonb_typeof(begun) = 'object' AND of_columns IS NULL THEN
+        -- An update, or its undo, replaces the view before it changes its first time range.
+        IF live.digest_changes(of_dataset) <> known AND EXISTS (
+            SELECT FROM tiering.move
+            WHERE dataset = of_dataset AND details -> 'delete' = begun -> 'number'
+              AND (begun ->> 'digest' <> '' OR details -> 'given_back' = 'true')
+        ) THEN
+            RETURN live.refuse_stale(
+                format('update %s of %s has changed only some rows', begun ->> 'number', of_dataset),
+                'Retry the transaction. If that fails, `tiering status` says how to finish the update.');
+        END IF;
+    END IF;
+    IF table_oid <> hot::oid::text THEN
+        -- A restore from a dump gives Tiering's own tables new OIDs too.
+        IF split_part(state #>> '{facts,sealed_identity}', '.', 2)
+           = to_regclass(format('hot.%I', of_dataset || '_sealed'))::oid::text THEN
+            cause := format('%s was replaced, and the moved rows may belong to the former table', hot);
+        END IF;
+    ELSIF (state #>> '{facts,file_number}')::bigint <> (
+        SELECT max(relfilenode::bigint) FROM pg_class
+        WHERE oid IN (hot, (SELECT partdefid FROM pg_partitioned_table WHERE partrelid = hot))
+    ) THEN
+        -- ALTER COLUMN with USING can change the values and keep the type. VACUUM FULL alters no column.
+        IF EXISTS (SELECT FROM jsonb_each(state #> '{facts,columns}')
+                   JOIN pg_attribute ON (attrelid, attname) = (hot, (value ->> 'name')::name)
+                   WHERE value ->> 'version' <> concat(attnum, '/', pg_attribute.xmin)
+                     AND (of_columns IS NULL OR attname = ANY(of_columns))) THEN
+            cause := format('%s was altered and rewritten, so the moved rows may have its former values', hot);
+        END IF;
+    END IF;
+    IF cause IS NULL THEN
+        RETURN true;
+    END IF;
+    RETURN live.refuse_outdated(
+        cause, format('Run `tiering install`, and `tiering convert %s` if it asks for that.', of_dataset));
+END $$;
+
+-- List the time ranges whose rows must not be read, or return NULL if there are none. `guarded` is the digest of the
+-- changes for which the view refuses single columns instead. It is NULL for hot rows, which no migration leaves behind.
+CREATE OR REPLACE FUNCTION live.list_stale_ranges(of_dataset text, of_root text, guarded text)
+RETURNS jsonb LANGUAGE plpgsql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (SELECT jsonb_agg(jsonb_build_array(date_part('epoch', begins), date_part('epoch', ends), message, hint))
+            FROM (SELECT * FROM tiering.unfinished_ranges(of_root)
+                  UNION ALL
+                  SELECT '-infinity', 'infinity',
+                         format('the moved rows of %s have not followed a migration or an update', of_dataset),
+                         format('If an update is running, wait for it. Otherwise `tiering doctor` names the remedy, '
+                                'such as `tiering convert %s`.', of_dataset)
+                  WHERE live.digest_changes(of_dataset) <> guarded) ranges);
+END $$;
+
+-- Fail if a row's time is in one of those ranges. Not volatile, or a WITH query over a view would not be inlined.
+CREATE OR REPLACE FUNCTION live.check_row(stale_ranges jsonb, micros float8) RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE COST 0.01 SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    stale jsonb;
+BEGIN
+    FOR position IN 0 .. jsonb_array_length(stale_ranges) - 1 LOOP
+        stale := stale_ranges -> position;
+        IF micros >= (stale ->> 0)::float8 * 1e6 AND micros < (stale ->> 1)::float8 * 1e6 THEN
+            RAISE EXCEPTION USING ERRCODE = 'object_not_in_prerequisite_state', MESSAGE = stale ->> 2, HINT = stale ->> 3;
+        END IF;
+    END LOOP;
     RETURN true;
 END $$;
 
@@ -88,6 +188,26 @@ BEGIN
                          attcollation::regcollation)
         FROM pg_attribute WHERE attrelid = hot AND attnum BETWEEN 1 AND attnum_max AND attname = ANY (names)
         ORDER BY attnum)::text)), 'hex');
+END $$;
+
+-- Fail if a view's table was dropped, or lacks a column of that name and type. Immutable, so that the planner calls
+-- it before it inlines the function that reads the table, which would fail without naming a remedy.
+CREATE OR REPLACE FUNCTION live.check_table(of_dataset text, hot text, names name[], type_names name[])
+RETURNS boolean LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
+SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    IF to_regclass(hot) IS NULL THEN
+        RAISE EXCEPTION 'the table % of % does not exist', hot, of_dataset
+            USING ERRCODE = 'undefined_table', HINT = 'Run `tiering doctor`, which says how to go on.';
+    END IF;
+    IF cardinality(names) = (SELECT count(*) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+                             WHERE attrelid = to_regclass(hot) AND typname = type_names[array_position(names, attname)])
+    THEN
+        RETURN true;
+    END IF;
+    RETURN live.refuse_outdated(
+        format('the columns of %s have changed since its views were created', hot),
+        format('Run `tiering install`, and `tiering convert %s` if it asks for that.', of_dataset));
 END $$;
 
 -- In READ COMMITTED, a volatile function takes a new snapshot.
@@ -147,6 +267,7 @@ BEGIN
     RETURN true;
 END $$;
 
-GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.warn, live.refuse_omission, live.check_policies,
+GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.refuse_stale, live.refuse_omission, live.check_policies,
     live.check_privilege, live.refuse_outdated, live.digest_columns, live.take_snapshot, live.is_snapshot_latest,
-    live.refuse_setting TO PUBLIC;
+    live.refuse_setting, live.digest_changes, live.check_migrations, live.list_stale_ranges, live.check_row,
+    live.check_table TO PUBLIC;

@@ -18,6 +18,11 @@ The value was chosen to avoid collisions with applications' locks.
 LAKE_CATALOG_KEY = 0x7469_6572_6C61_6B65
 """Serialises the creation of the Iceberg catalog's tables. It spells "tierlake"."""
 
+IS_LOCKED = """EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
+                         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                         AND (classid::bigint << 32 | objid::bigint) = hashtextextended({}, 0))"""
+"""An SQL condition that is true while a session holds the lock whose name the SQL expression `{}` gives."""
+
 
 class Lock(StrEnum):
     """The names of the advisory locks. A lock's key is the hash of its name.
@@ -38,6 +43,7 @@ class Lock(StrEnum):
     UNTIER = "tiering.untier {}"
     CONVERT = "tiering.convert {}"
     DELETE = "tiering.delete {}"  # by its number; it excludes nothing, and only shows that the delete is running
+    CACHE_WRITER = "tiering.cache writer {}"  # likewise, for a command that has yet to invalidate the cache
     STAGE_TABLE = "tiering.fill {}"
     HEARTBEAT = "tiering.heartbeat"
     SIDE_COPY = "tiering.kept side copy"  # shared by the keepers of side copies, and awaited by an erasure
@@ -52,6 +58,7 @@ class Lock(StrEnum):
     DISK_BUDGET = "tiering.disk_budget"
     KEPT_RANGES = "tiering.kept.{}"
     MOVED_RANGES = "tiering.moved.{}"
+    VALIDATOR = "tiering.validator.{}"
     READ_COPIES = "tiering.rehydrate.{}"
     READ_COPY = "tiering.rehydrate.{}.{}"
     TRASH_ITEM = "tiering.sweep.{}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.model import Policies
+from tiering.model import Dataset, Policies
+from tiering.model.unfinished import Staleness
 from tiering.settings import RegionSettings, Settings, load_region_settings
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
@@ -76,6 +77,16 @@ class Stores:
     """Whether `tiering reconcile` is the caller. Its repairs must run while other operations are refused after a
     restore.
     """
+    tolerates: Callable[[Dataset, Staleness], bool] = lambda dataset, staleness: False
+    """Says whether the caller may read a dataset's moved rows although they are out of step with its table."""
+
+    def tolerating(self, dataset: Dataset, *kinds: Staleness) -> Stores:
+        """Return the clients for a command that may read a table and its relatives despite these causes."""
+
+        def tolerates(other: Dataset, kind: Staleness) -> bool:
+            return (other.root.name == dataset.root.name and kind in kinds) or self.tolerates(other, kind)
+
+        return replace(self, tolerates=tolerates)
 
     @property
     def lake(self) -> IcebergLake:

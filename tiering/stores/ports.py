@@ -87,7 +87,6 @@ class S3Credentials:
     access_key: str
     secret_key: str
     token: str | None
-    is_renewable: bool = False
 
 
 class ObjectStore(Protocol):
@@ -247,7 +246,7 @@ class Bucket(ObjectStore, Protocol):
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""
 
-    # Connection settings, in the terms of S3. DuckDB and PyIceberg are configured from them.
+    # Connection settings, in the terms of S3.
 
     @property
     def endpoint_url(self) -> str:
@@ -268,9 +267,6 @@ class Bucket(ObjectStore, Protocol):
     @property
     def secret_key(self) -> SecretStr:
         """The S3 secret key that belongs to `access_key`."""
-
-    def credentials(self) -> S3Credentials:
-        """Return the current S3 credentials, for tools such as DuckDB that connect to S3 themselves."""
 
     # Configuration and capabilities
 

@@ -16,7 +16,7 @@ from pathlib import Path
 SUFFIX = ".held"
 """The name suffix of temporary directories that are locked by the process that uses them.
 
-It distinguishes them from the directories of earlier releases, which took no lock.
+A directory gets it only once it is locked, so that no other process takes a new directory for an abandoned one.
 """
 
 

@@ -9,8 +9,9 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
+from itertools import islice
 
 import pytest
 from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
@@ -18,7 +19,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.backup.mongo.orders import MONGODB, now
-from tests.suites.faults.recovery.mongo_ddl import after_recovery, empty_server, mark_time, read_server
+from tests.suites.faults.recovery.mongo_ddl import empty_server, mark_time, read_server
 from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.support.commands import environment
 from tests.support.seeds import choose_seed
@@ -34,6 +35,8 @@ from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.stores.mongo.replay import CollectionContent
 from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.cli.commands import run
+from tiering.model.watched import Series
+from tiering.monitor.backups import collect_overdue_backups
 from tiering.monitor.recovery import check_mongo_recovery
 from tiering.recovery.recover import plan_recovery
 from tiering.settings import load_settings
@@ -41,6 +44,7 @@ from tiering.stores.mongo.server.connection import MongoServer, to_bson_timestam
 from tiering.stores.mongo.server.position import OplogPosition
 
 slow = pytest.mark.slow
+SERVER_LOGS = (("local", "oplog.rs"), ("config", "transactions"))
 LONG_AGO = datetime(2001, 1, 1)
 
 
@@ -77,9 +81,8 @@ class Production:
         return plan_recovery([MongoBackups(self.catalogue)], to, {"mongodb": self.place})
 
     def assert_recovers(self, at, twin):
-        expected = after_recovery(twin, read_server(self.client))
         result = MongoBackups(self.catalogue).recover(self.plan(at.isoformat()).at, self.place, is_approved=True)
-        assert read_server(self.client) == expected
+        assert read_server(self.client) == twin
         return str(result)
 
     def restore(self, to, **options):
@@ -165,7 +168,11 @@ def test_collections_in_admin_are_recovered(site):
 def test_backup_of_an_earlier_release_leaves_admin_alone(site):
     keys = site.client.admin.datakeys
     taken = site.back_up()
-    facts = {name: fact for name, fact in taken.facts.items() if name not in ("has_admin", "time_series", "left_out")}
+    facts = {
+        name: fact
+        for name, fact in taken.facts.items()
+        if name not in ("has_admin", "time_series", "left_out", "omitted")
+    }
     site.catalogue.vault.discard([f"catalogue/mongodb/main/{taken.backup_id}/UPLOADED"])
     site.catalogue.publish(replace(taken, facts=facts))
     keys.insert_one({"_id": 1})
@@ -205,48 +212,106 @@ def test_document_that_a_capped_collection_loses_fails_the_restore(site):
 
 
 @slow
-def test_ttl_expiry_is_announced_and_can_be_held(site):
-    admin = site.client.admin
+def test_ttl_indexes_work_after_production_is_restored(site):
     sessions = site.shop.sessions
-    admin.command("setParameter", 1, ttlMonitorEnabled=False)
+    site.client.admin.command("setParameter", 1, ttlMonitorEnabled=False)
     sessions.create_index("at", expireAfterSeconds=60)
     sessions.insert_many([*({"at": LONG_AGO} for _ in range(200)), {"at": datetime(9000, 1, 1)}])
     taken = site.back_up()
-    twin = read_server(site.client)
-    admin.command("setParameter", 1, ttlMonitorEnabled=True)
-    assert "WARNING: TTL expiry deletes 200 documents of shop.sessions" in site.restore(taken.ends)
+    site.client.admin.command("setParameter", 1, ttlMonitorEnabled=True)
+
+    # `tiering restore` asks for a side copy if it has only the recovery kit, but the backups know this server.
+    assert "TTL" not in site.restore(taken.ends, is_side_copy=True)
+
     wait_until(lambda: sessions.count_documents({}) == 1, "the documents expire")
-    assert "TTL expiry is paused" in site.restore(taken.ends, holds_ttl=True)
-    admin.command("sleep", secs=3, lock="none")  # three periods of the TTL monitor
-    assert read_server(site.client) == twin
-    assert not admin.command("setParameter", 1, ttlMonitorEnabled=True)["was"]
+
+
+def measure(series, numbers):
+    """Insert one at a time, so that MongoDB appends to its buckets."""
+    for n in numbers:
+        series.insert_one(
+            {"at": datetime(2099, 1, 1) + timedelta(seconds=n), "of": n % 3, "n": n * n, f"x{n % 7}": "é"}
+        )
+
+
+def test_a_time_series_collection_is_recovered_to_the_exact_time(site):
+    options = {"timeseries": {"timeField": "at", "metaField": "of"}, "expireAfterSeconds": 3600}
+    ticks = site.shop.create_collection("ticks", **options)
+    ticks.create_index("n")
+    measure(ticks, range(100))
+    meanwhile = iter(range(100, 200, 10))
+    site.back_up(lambda *_: [measure(ticks, range(first, first + 10)) for first in islice(meanwhile, 1)])
+    measure(ticks, range(200, 500))
+    ticks.delete_many({"of": 1})
+    site.shop.command("collMod", "ticks", timeseries={"granularity": "minutes"})
+    ticks.drop_index("of_1_at_1")
+    site.add_series("later")
+    at, twin = site.archive()
+    measure(ticks, range(500, 510))
+    site.shop.later.drop()
+    site.shop.later.insert_one({})
+    site.shop.orders.drop()
+    site.add_series("orders")
+
+    site.assert_recovers(at, twin)
+
+    assert ticks.count_documents({}) > 250
 
 
 @slow
-def test_recovery_over_a_time_series_lists_it_and_keeps_it(site):
-    site.back_up()
-    at, twin = site.archive()
+def test_an_undone_swap_returns_a_time_series_collection(site):
     site.add_series()
-    plan = site.plan(at.isoformat())
-    assert plan.steps[0].occupant.startswith("2 collections")
-    assert "ticks" in plan.warnings[0]
-    assert "left as they were: shop.ticks" in site.assert_recovers(at, twin)
-    site.shop.orders.drop()
-    site.add_series("orders")
+    site.shop.ticks.create_index("n")
+    taken = site.back_up()
+    measure(site.shop.ticks, range(10))
     before = read_server(site.client)
-    with pytest.raises(errors.HeldError, match="shop.orders: .* are not backed up"):
-        site.restore(at.isoformat())
+    with site.failing(["dropIndexes", "renameCollection"], 1), pytest.raises(errors.StoreFull):
+        site.restore(taken.ends)
+
+    abort_restore(site.url, now())
+
     assert read_server(site.client) == before
 
 
 @slow
-def test_backup_and_restore_name_the_time_series_that_is_left_out(site, configured, capsys):
-    site.add_series()
+def test_a_backup_with_a_time_series_collection_is_proven_and_its_copy_expires_nothing(site, configured, capsys):
+    site.shop.create_collection("ticks", timeseries={"timeField": "at"}, expireAfterSeconds=3600)
+    measure(site.shop.ticks, range(50))
     capsys.readouterr()
     assert run(["backup", "mongodb", "--json"]) == 0
     (taken,) = json.loads(capsys.readouterr().out)["backups"]
-    assert (taken["state"], taken["left_out"][0]) == ("PROVEN", "the time series collection shop.ticks")
-    assert "not backed up: shop.ticks" in site.restore("latest")
+    assert (taken["state"], taken["omitted"]) == ("PROVEN", [])
+    empty_server(site.client)
+    site.client.drop_database("tiering_recovery")
+
+    site.restore("latest", is_side_copy=True)
+
+    assert (site.shop.ticks.count_documents({}), "expireAfterSeconds" in site.shop.ticks.options()) == (50, False)
+    MongoBackups(site.catalogue).make_primary(site.url)
+    assert site.shop.ticks.options()["expireAfterSeconds"] == 3600
+
+
+@slow
+def test_a_backup_that_lacks_a_time_series_collection_says_so_and_leaves_it_alone(site, configured, monkeypatch):
+    site.add_series()
+    # A privilege on all collections does not cover the buckets of a time series collection.
+    actions = ["find", "listCollections", "listIndexes", "collStats"]
+    privileges = [{"resource": {"db": "", "collection": ""}, "actions": actions}]
+    privileges += [{"resource": {"db": db, "collection": name}, "actions": ["find"]} for db, name in SERVER_LOGS]
+    privileges += [{"resource": {"cluster": True}, "actions": ["listDatabases"]}]
+    site.client.admin.command("createRole", "no_buckets", privileges=privileges, roles=OF_BACKUPS[1:])
+    site.client.admin.command("createUser", "limited", pwd="of-a-test", roles=["no_buckets"])
+    with monkeypatch.context() as patch:
+        for tier in ("HOT", "WARM"):
+            patch.setenv(f"TIERING_{tier}_MONGO_URL", site.place.replace("//admin:", "//limited:"))
+        assert run(["backup", "mongodb"]) == 3
+    sample = collect_overdue_backups(load_settings(), site.catalogue)
+    assert "it lacks shop.ticks" in sample.details[Series("backup_incomplete", "mongodb/main")]
+    measure(site.shop.ticks, range(2))
+
+    assert run(["restore", "--store", "mongodb", "--into", "env:TIERING_HOT_MONGO_URL", "--overwrite"]) == 3
+
+    assert site.shop.ticks.count_documents({}) == 3
 
 
 def test_failed_restore_changes_nothing_and_the_timeline_goes_on(site):

@@ -62,7 +62,7 @@ def compare_with_server(client, rng, count):
         for state in states:
             document = bytes(state)
             for update in updates:
-                document = apply_update(document, update, may_be_newer=True)
+                document = apply_update(document, update)
             assert bson.decode(document) == bson.decode(states[-1])
 
 

@@ -16,6 +16,7 @@ from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.plan.heartbeat import first_beat, next_beat
 from tiering.backup.stores.mongo import namespaces
 from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
+from tiering.backup.stores.mongo.time_series import require_same_buckets
 from tiering.model.backup import BackupState
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.inventory import read_inventory
@@ -74,15 +75,11 @@ def test_documents_stay_if_their_replacements_were_changed(server, target_url, c
     assert states(server) == ["newer"]
 
 
-def test_a_time_series_collection_is_not_replaced(server, target_url, catalogue, backup):
-    server.collection(ORDERS).drop()
-    server.database("trading").create_collection("orders", timeseries={"timeField": "at"})
-    server.collection(ORDERS).insert_one({"at": NOW, "state": "measured"})
+def test_a_copy_of_time_series_buckets_must_equal_its_source(server):
+    server.collection("trading.staged").insert_one({"_id": 1})
 
-    with pytest.raises(errors.HeldError, match="time series"):
-        restore_server(catalogue, "latest", target_url, now=now(), is_approved=True)
-
-    assert states(server) == ["measured"]
+    with pytest.raises(errors.FingerprintMismatch, match="trading.ticks"):
+        require_same_buckets(server, "trading.staged", "trading.system.buckets.ticks")
 
 
 def test_the_database_of_a_time_series_collection_is_not_replaced_in_another_case():

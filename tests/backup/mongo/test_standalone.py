@@ -131,7 +131,7 @@ def test_platform_is_backed_up_by_a_reader_and_restored(database, url, configure
     assert contents(database) == expected
     assert list(database.log.find()) == [{"_id": 2}, {"_id": 1}]
     assert run(["backup", "mongodb", "--source", "platform", "--no-prove"]) == 0
-    assert run(["backups", "retention", "--apply"]) == run(["verify"]) == 0
+    assert run(["backups", "retention", "--apply"]) == run(["backups", "verify"]) == 0
 
 
 @pytest.mark.slow

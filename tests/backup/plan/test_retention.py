@@ -294,5 +294,19 @@ def test_nothing_expires_without_a_proven_full_backup(tidy: History) -> None:
     assert all(one.is_kept for one in plan.logs)
 
 
+def test_an_incomplete_backup_lets_no_complete_one_expire() -> None:
+    def list_expiring(history):
+        removed = [verdict.entry for verdict in plan_of(history).removed]
+        return [entry for entry in removed if (entry.state, entry.backup.kind) == ("PROVEN", "full")]
+
+    def lacking(entry):
+        return replace(entry, backup=replace(entry.backup, facts={**entry.backup.facts, "omitted": ["shop.ticks"]}))
+
+    history = next(filter(list_expiring, map(make_history, range(1000))))
+    complete = list_expiring(history)[0]
+    history.entries = [entry if entry is complete else lacking(entry) for entry in history.entries]
+    assert complete not in list_expiring(history)
+
+
 if __name__ == "__main__":
     print(dict(campaign(int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else SEED)))

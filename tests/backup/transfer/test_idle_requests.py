@@ -74,11 +74,12 @@ def test_an_idle_installation_makes_a_tenth_of_the_requests_and_keeps_its_rpo():
     requests = []
     with archived() as site, http_proxy(site.setting("s3_url"), requests.append) as proxy, site.entered():
         env = site.directory / ".env"
-        env.write_text(env.read_text().replace(site.setting("s3_url"), proxy) + "TIERING_MONITOR_LISTEN=127.0.0.1:0\n")
+        monitor = "TIERING_MONITOR_LISTEN=127.0.0.1:0\nTIERING_MONITOR_LOGIN=me:secret\n"
+        env.write_text(env.read_text().replace(site.setting("s3_url"), proxy) + monitor)
         install(site, POLICY)
         with running("postgresql-log", "heartbeat") as messages:
             wait_until(lambda: any("took full backup" in message for message in messages), "the first backup")
-            site.ok("verify", "--prove")
+            site.ok("backups", "verify", "--prove")
             site.sql("VACUUM ANALYZE")
             with running("log-gaps", "monitor") as alerts:
                 await_heartbeats(site, 130)  # the count then includes the work that is done every five minutes

@@ -16,9 +16,8 @@ from pydantic import SecretStr
 
 from tests.support.seeds import choose_seed
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
-from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.document_dataset import InstalledCollection, open_news, raw
-from tests.support.setups.table_dataset import NOW, days_ago
+from tests.support.setups.table_dataset import NOW, days_ago, with_retention
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -120,20 +119,20 @@ class Application:
 
 
 @pytest.fixture
-def application(request: pytest.FixtureRequest, tmp_path) -> Iterator[Application]:
+def application(request: pytest.FixtureRequest) -> Iterator[Application]:
     servers = getattr(request, "param", "replica set")
     settings = request.getfixturevalue(
         "fresh_two_database_settings" if servers == "two databases" else "fresh_settings"
     )
     with ExitStack() as stack:
         urls = {"hot_mongo_url": settings.hot_mongo_url, "warm_mongo_url": settings.warm_mongo_url}
-        if servers == "standalone":
-            urls = dict.fromkeys(urls, stack.enter_context(standalone_mongo(tmp_path)))
         hot_url = urls["hot_mongo_url"].get_secret_value()
         proxy = stack.enter_context(closing(FaultyProxy(hot_url)))
         ports = f":{urlsplit(hot_url).port}/", f":{urlsplit(proxy.url).port}/"
         urls = {name: SecretStr(url.get_secret_value().replace(*ports)) for name, url in urls.items()}
-        yield Application(stack.enter_context(open_news(settings.model_copy(update=urls), suite="")), proxy)
+        yield Application(
+            stack.enter_context(open_news(settings.model_copy(update=urls), suite="", late="accept")), proxy
+        )
 
 
 @pytest.mark.parametrize(
@@ -142,7 +141,6 @@ def application(request: pytest.FixtureRequest, tmp_path) -> Iterator[Applicatio
         ("merge into warm", "replica set"),
         pytest.param("hot to warm", "two databases", marks=pytest.mark.slow),
         pytest.param("hot to cold", "replica set", marks=pytest.mark.slow),
-        pytest.param("hot to cold", "standalone", marks=pytest.mark.slow),
         pytest.param("warm to cold", "replica set", marks=pytest.mark.slow),
         pytest.param("merge into cold", "two databases", marks=pytest.mark.slow),
     ],
@@ -160,6 +158,8 @@ def test_writes_between_any_two_steps_stay(application: Application, move: str) 
         assert application.update(ids.pop())
         updated_ids.append(ids.pop())
         assert application.update(updated_ids[-1])
+        if application.collection.name == "news":  # no application writes to the warm collection
+            application.assert_equal_to_log()
     application.finish()
     application.assert_equal_to_log()
     assert not application.delete(ids.pop()), "it has moved"
@@ -168,7 +168,6 @@ def test_writes_between_any_two_steps_stay(application: Application, move: str) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("application", ["replica set", "standalone"], indirect=True)
 def test_writes_between_the_comparison_and_the_removal_stay(application: Application) -> None:
     move_id, ids = application.begin_move("hot to warm")
     application.proxy.before[DELETE_COMMAND] = lambda: (application.delete(ids[3]), application.update(ids[4]))
@@ -179,7 +178,6 @@ def test_writes_between_the_comparison_and_the_removal_stay(application: Applica
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("application", ["replica set", "standalone"], indirect=True)
 def test_interrupted_removal_tells_its_own_deletes_from_the_applications(application: Application) -> None:
     move_id, ids = application.begin_move("hot to warm", 620)
     world = application.world
@@ -294,7 +292,7 @@ def racing_writer(application: Application, dice: random.Random) -> Iterator[Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("application", ["two databases", "standalone"], indirect=True)
+@pytest.mark.parametrize("application", ["two databases"], indirect=True)
 def test_every_tier_equals_the_log_of_a_racing_writer(application: Application) -> None:
     dice = random.Random(choose_seed())
     world = application.world
@@ -318,7 +316,8 @@ def test_writes_during_the_last_merge_survive_the_undo_of_an_expiry(application:
     assert application.delete(ids[0])
     assert application.update(ids[1])
     application.run_steps(move_id, MoveStep.COMMIT)
-    later = NOW + timedelta(days=2500)
+    later = NOW + timedelta(days=400)
+    world = with_retention(world, Span(months=12))
     world.hot.update_one({"_id": "anchor"}, {"$set": {"publish_time": later}})
     for _ in ("the file", "the updated document"):
         plan = lifecycle.plan_dataset(world.stores, world.dataset, later, [Transition.EXPIRE], LateRows.LEAVE)

@@ -18,7 +18,8 @@ POLICY = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  posts: {class: web, collection: posts, time_column: at, key: [_id], unit: 1mo}
+  posts: {class: web, collection: posts, time_column: at, key: [_id], unit: 1mo, late: accept,
+    acknowledge: ["unique:slug"]}
 """
 UNFIT = {
     "words": (IndexModel([("title", "text")], name="words"), {"title": "Private", "language": "zh-CN"}),

@@ -11,6 +11,7 @@ from tests.support import undone
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering import errors
 from tiering.access import Budgets, open_access
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import open_current_stores
 from tiering.ingest import documents as adopted
 from tiering.lifecycle import api as lifecycle
@@ -50,13 +51,14 @@ class Posts(Installation):
         return self
 
     def declare(self, keys):
+        keys = keys if "late" in keys else f"late: accept, {keys}"
         (self.directory / "deployments" / "policies.yaml").write_text(POLICY.replace("[_id]", f"[_id], {keys}"))
 
     def tier(self):
         self.move("posts", "hot-to-warm", "warm-to-cold")
 
     def run(self, transition, at=NOW):
-        return self.tiering("run", transition, "--dataset", "posts", "--at", at)
+        return self.tiering("run", shown_name(transition), "--dataset", "posts", "--at", at)
 
     def both(self, method, *arguments, **options):
         for name in ("posts", "twin"):
@@ -100,9 +102,9 @@ def test_an_upsert_with_operators_costs_no_field(site):
         site.count_view(f"p{first}", at=TIMES[first])
         site.count_view(f"p{first + 1}")
         site.count_view(f"p{first + 2}", at=NOW)
-    query = site.ok("query", "SELECT sum(views) FROM posts")
+    query = site.tiering("query", "SELECT sum(views) FROM posts")
     merge = site.run("merge")
-    assert (merge.code, REMEDY in merge.err, "6 hot documents" in query.err) == (3, True, True)
+    assert (merge.code, REMEDY in merge.err, query.code, "6 hot documents" in query.err) == (3, True, 1, True)
     assert site.attention() == ["6 documents in conflict", "2 quarantined units"]
     site.ok("release", "posts", "--force", "--reason", "this is not a checkpoint")
     assert (site.run("merge").code, site.sweep_at_once().code) == (3, 0)
@@ -116,11 +118,12 @@ def test_an_upsert_with_operators_costs_no_field(site):
 
 
 @pytest.mark.slow
-def test_an_undated_upsert_survives_an_export_and_stops_untier_and_deletes(site, caplog):
+def test_an_undated_upsert_survives_an_export_and_stops_untier_and_deletes(site):
     site.fill().move("posts", "hot-to-warm")
     site.count_view(COLD)
     site.count_view(Int64(WARM))
-    assert (site.client("read", where={"views": 101}), REMEDY in caplog.text) == ([], True)
+    with pytest.raises(errors.DocumentConflict):
+        site.client("read", where={"views": 101})
     site.move("posts", "warm-to-cold", "merge")
     assert site.sweep_at_once().code == 0
     assert REMEDY in site.tiering("delete", "posts", "--where", "views < 5").err
@@ -160,7 +163,7 @@ def test_an_upsert_during_a_move_is_noticed(site):
 
 @pytest.mark.slow
 def test_the_owner_or_the_policy_allows_a_replacement_which_can_be_undone(site):
-    site.fill("late: refuse").tier()
+    site.fill().tier()
     site.count_view(WARM, at=TIMES[WARM], author="anna", title="kept")
     for first in (COLD, WARM):
         site.both("replace_one", {"_id": first + 1}, {"at": TIMES[first]}, upsert=True)
@@ -192,12 +195,27 @@ def test_a_kept_version_obeys_erasure_holds_and_retention(site):
     assert site.ok("erase", "--user", "person-4711", "--reason", "a request", "--json").json["complete"]
     assert (site.conflict_count(), site.database.posts.distinct("_id")) == (0, [HOT])
     site.count_view(COLD, at=TIMES[COLD])
-    later = days_ago(-600)
+    policy = site.directory / "deployments" / "policies.yaml"
+    policy.write_text(policy.read_text().replace("retention: 3y", "retention: 18mo"))
+    later = days_ago(-30)
     site.both("insert_one", {"_id": 99, "at": later})
     site.ok("hold", "place", "posts", "--reason", "a lawsuit")
     assert (site.run("merge", later).code, site.conflict_count()) == (3, 1)
     site.ok("hold", "lift", "posts", "--reason", "settled")
     site.move("posts", "merge", "expire", at=later)
+    assert (site.conflict_count(), site.count("posts", f"\"at\" < '{days_ago(300)}'")) == (0, 0)
+
+
+@pytest.mark.slow
+def test_a_conflict_does_not_keep_an_idle_collection_from_expiring(site):
+    site.fill().tier()
+    site.count_view(COLD, at=TIMES[COLD])
+    policy = site.directory / "deployments" / "policies.yaml"
+    policy.write_text(policy.read_text().replace("retention: 3y", "retention: 20mo"))
+    assert (site.run("merge").code, site.conflict_count()) == (3, 1)
+
+    site.move("posts", "merge", "expire", at=days_ago(-90))
+
     assert (site.conflict_count(), site.count("posts", f"\"at\" < '{days_ago(300)}'")) == (0, 0)
 
 
@@ -218,7 +236,7 @@ def test_an_undo_does_not_put_the_kept_version_in_the_trash(site):
 
 @pytest.mark.slow
 def test_a_stopped_untier_does_not_double_the_other_counters(site):
-    site.fill("late: refuse").tier()
+    site.fill().tier()
     site.count_view(WARM)
     assert REMEDY in site.tiering("untier", "posts").err
     site.count_view(WARM + 1)
@@ -253,7 +271,7 @@ def test_a_field_that_an_adopted_source_drops_is_no_conflict(site):
 
 @pytest.mark.slow
 def test_equal_ids_of_two_number_types_are_one_document(site):
-    site.fill(spell=float).tier()
+    site.fill("late: replace", spell=float).tier()
     for first in (COLD, WARM):
         changes = (Int64(first), TIMES[first]), (Decimal128(f"{first + 1}.00"), days_ago(400)), (first + 2, NOW)
         for key, at in changes:
@@ -273,7 +291,7 @@ def test_a_default_collation_applies_in_every_tier_or_is_refused(site):
     site.fill(collation=IGNORE_CASE).tier()
     where = {"author": "anna"}
     assert site.client("read", where=where) == list(site.database.twin.find(where).sort("_id"))
-    assert "default collation" in site.ok("query", "SELECT count(*) FROM posts WHERE author = 'anna'").err
+    assert "default collation" in site.tiering("query", "SELECT count(*) FROM posts WHERE author = 'anna'").err
     assert "default collation" in site.tiering("delete", "posts", "--where", "author = 'anna'").err
     for collation, count in (("NOCASE", 6), ("C", 3)):
         condition = f"author COLLATE {collation} = 'anna'"

@@ -29,7 +29,7 @@ from tiering.stores.ledger.move_details import DocumentDetails
 pytestmark = pytest.mark.slow
 
 DAY = days_ago(300)
-RUN = ("run", "warm-to-cold", "--at", SITE_NOW)
+RUN = ("run", "to-cold", "--at", SITE_NOW)
 LEAVE_UNFINISHED = """
 import sys
 from datetime import datetime

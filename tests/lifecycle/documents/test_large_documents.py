@@ -11,13 +11,15 @@ from tests.support.memory import run_in_bounded_memory
 from tests.support.setups.access_client import EASY, run
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.access import open_access
+from tiering.cli.lifecycle.transitions import shown_name
 
 pytestmark = pytest.mark.slow
 
 POLICY = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
 datasets:
-  pages: {class: web, collection: pages, time_column: at, key: [_id], unit: 1mo, fields: {who: text}, subject: who}
+  pages: {class: web, collection: pages, late: replace,
+    time_column: at, key: [_id], unit: 1mo, fields: {who: text}, subject: who}
 """
 OLD = days_ago(600)
 LARGEST = 30_011
@@ -50,7 +52,7 @@ def site(module_settings, tmp_path_factory):
         insert(site, [page(number, 16 << 20 if number == LARGEST else 12_000_000)])
     site.ok("install")
     for transition in ("hot-to-warm", "warm-to-cold"):
-        run_in_bounded_memory(site, "run", transition, "--at", NOW.isoformat())
+        run_in_bounded_memory(site, "run", shown_name(transition), "--at", NOW.isoformat())
     assert site.sql("SELECT tier, row_count FROM tiering.unit") == [("cold", 3_012)]
     return site
 

@@ -17,7 +17,7 @@ sweep: {{undo_window: 1d, grace: 1d}}
 datasets:
   tickets:
     {{class: support, collection: tickets, time_column: at, key: [_id], unit: 1mo, fields: {{status: text}},
-     move_when: {condition}}}
+     move_when: {condition}, late: {late}}}
 """
 THROUGH_WARM = "hot_to_warm: 3mo, warm_to_cold: 6mo"
 DIRECTLY = "warm_to_cold: 6mo"
@@ -29,10 +29,11 @@ class Tickets(Installation):
     """Ten tickets of January, of which 8 is open and 9 has no status, and two open ones of February."""
 
     ages = THROUGH_WARM
+    late = "replace"
 
     def set_policy(self, condition="{status: {$in: [closed, done]}}", retention="10y"):
         (self.directory / "deployments").mkdir(exist_ok=True)
-        text = POLICY.format(ages=self.ages, retention=retention, condition=condition)
+        text = POLICY.format(ages=self.ages, retention=retention, condition=condition, late=self.late)
         (self.directory / "deployments" / "policies.yaml").write_text(text)
 
     def fill(self, ages):
@@ -147,6 +148,7 @@ def test_reconcile_reports_a_deleted_document_that_returns_with_an_old_copy(tick
 
 
 def test_a_partial_upsert_neither_removes_the_moved_version_nor_stops_other_documents(tickets):
+    tickets.late = "accept"
     tickets.fill(THROUGH_WARM).run("hot-to-warm")
     with tickets.mongo() as database:
         database.tickets.update_one({"_id": "t1"}, {"$set": {"status": "open", "at": JANUARY}}, upsert=True)

@@ -70,7 +70,8 @@ def server(world: InstalledCollection) -> Database[dict[str, Any]]:
 
 def there(world: InstalledCollection) -> dict[str, int]:
     """Count the documents in each collection that is visible to readers, by name."""
-    names = [name for name in server(world).list_collection_names() if "rehydrated_" in name]
+    names = {name for name in server(world).list_collection_names() if "rehydrated_" in name}
+    names -= {f"stage_{name}" for name in names}  # the collections behind the views
     return {name: server(world)[name].count_documents({}) for name in names}
 
 

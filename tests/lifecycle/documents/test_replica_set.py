@@ -23,7 +23,7 @@ from tiering.stores.opening import open_stores
 
 pytestmark = pytest.mark.slow
 
-RUN = ("run", "warm-to-cold", "--at", NOW)
+RUN = ("run", "to-cold", "--at", NOW)
 SMALL_BUDGET = ("grace: 1d", "grace: 1d, wal_budget: 200kB")
 
 

@@ -6,7 +6,6 @@ import hashlib
 import random
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from pymongo.collection import Collection
 
 from tests.query.predicates import canonical
 from tests.support.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
-from tests.support.iceberg_reader import iceberg_reader
+from tests.support.iceberg_reader import read_iceberg_rows, read_iceberg_table
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_news
 from tests.support.setups.lake_table import outside_catalog
@@ -124,9 +123,8 @@ def others_read_the_same(world: InstalledCollection, settings: Settings, bodies:
     rows, _ = to_lake_batch(RawBatch.from_documents(bodies), world.dataset)
     names = [name for name in rows.schema.names if name != "_raw"]
     expected = bits(pa.Table.from_batches([rows]), names)
-    with closing(iceberg_reader(world.stores.objects)) as engine:
-        location = world.stores.lake.metadata_location("news")
-        by_duckdb = engine.execute("SELECT * FROM iceberg_scan($1)", [location]).to_arrow_table()
+    location = world.stores.lake.metadata_location("news")
+    by_duckdb = read_iceberg_table(world.stores.objects, "SELECT * FROM iceberg_scan($1)", [location])
     by_pyiceberg = outside_catalog(settings).load_table(("lake", "news")).scan().to_arrow()
     for who, found in (("DuckDB", by_duckdb), ("pyiceberg", by_pyiceberg)):
         assert sorted(found["_raw"].to_pylist()) == sorted(bodies), who
@@ -162,16 +160,16 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
     assert written.row_count == len(bodies)
     back = [body for batch in read_parquet_batches(file, columns) for body in as_raw_batch(batch["_raw"]).documents()]
     assert sorted(back) == sorted(bodies)
-    with closing(iceberg_reader(world.stores.objects)) as engine:
-        found = engine.execute("SELECT _raw FROM read_parquet($1)", [str(file)]).fetchall()
+    found = read_iceberg_rows(world.stores.objects, "SELECT _raw FROM read_parquet($1)", [str(file)])
     assert sorted(bytes(raw) for (raw,) in found) == sorted(bodies)
 
 
 def assert_every_reader_finds_nul(world: InstalledCollection, settings: Settings) -> None:
     asked = "SELECT _id FROM {} WHERE as_text = 'a' || chr(0) || 'b' AND length(as_text) = 3"
-    assert query(world.stores, asked.format("news")).to_pylist() == [{"_id": "string_with_nul"}]
-    with closing(iceberg_reader(world.stores.objects)) as engine:
-        scan = f"iceberg_scan('{world.stores.lake.metadata_location('news')}')"
-        assert engine.execute(asked.format(scan)).fetchall() == [("string_with_nul",)]
+    assert query(world.stores, asked.format("news") + " AND (_exact ->> 'as_text') IS NULL").to_pylist() == [
+        {"_id": "string_with_nul"}
+    ]
+    scan = f"iceberg_scan('{world.stores.lake.metadata_location('news')}')"
+    assert read_iceberg_rows(world.stores.objects, asked.format(scan)) == [("string_with_nul",)]
     table = outside_catalog(settings).load_table(("lake", "news"))
     assert table.scan(row_filter=EqualTo("as_text", "a\0b")).to_arrow()["_id"].to_pylist() == ["string_with_nul"]

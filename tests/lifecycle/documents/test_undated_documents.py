@@ -29,13 +29,13 @@ WRITERS = {
 def site(request, fresh_settings, tmp_path):
     site = NewsInstallation.configured(fresh_settings, tmp_path)
     site.datasets = getattr(request, "param", site.datasets)
-    site.set_policy()
+    declare(site, [])
     site.ok("install")
     return site
 
 
 def declare(site, keys, after=NEWS):
-    site.set_policy((after, after + "".join(f"    {key}\n" for key in keys)))
+    site.set_policy((after, after + "".join(f"    {key}\n" for key in keys)), ("late: accept", "late: replace"))
 
 
 def add(site, **times):
@@ -91,7 +91,7 @@ def test_undated_documents_have_a_null_time_and_hide_their_older_versions(site):
     add(site, **odd)
     with site.mongo() as database:
         database.news.insert_one({"_id": "missing"})
-    assert names(site, "publish_time IS NULL") == sorted([*odd, "missing"])
+    assert names(site, "publish_time IS NULL OR _exact IS NOT NULL") == sorted([*odd, "missing"])
     assert site.count("news") == 9
     assert names(site, "publish_time > '2000-01-01'") == ["cold_kept", "new", "warm_kept"]
     assert names(site, "publish_time < '2026-06-01'") == ["cold_kept", "warm_kept"]
@@ -107,11 +107,11 @@ def test_declared_times_move_return_and_expire_with_their_bytes_unchanged(site, 
     times = sorted(at + timedelta(minutes=minutes) for at in midnights for minutes in (-1, 0, 61))
     written = {f"n{n:02}": at if n % 4 == 0 else WRITERS[name](at) for n, at in enumerate(times)}
     add(site, undated="soon", **written)
-    everything = "SELECT _id, epoch(publish_time), md5(_raw) FROM news ORDER BY 1"
+    everything = "SELECT _id, epoch(publish_time), md5(_raw), _exact IS NULL FROM news ORDER BY 1"
     before = rows(site, everything)
-    assert [at for _, at, _ in before] == [*(at.timestamp() for at in times), None]
+    assert [at for _, at, *_ in before] == [*(at.timestamp() for at in times), None]
 
-    site.move("news", "hot-to-warm", "warm-to-cold")
+    site.move("news", "hot-to-warm", "warm-to-cold", at=times[-1])
     assert hot_names(site) == ["n09", "n10", "n11", "undated"]
     assert len(site.lake_keys("lake/news/")) >= 2
     site.ok("undo", f"news/{times[4]:%F}", "--reason", "a test")
@@ -145,7 +145,7 @@ def test_a_format_can_be_declared_late_but_not_withdrawn_from_moved_documents(si
 
     for keys in ([], ["time_format: epoch_seconds"], zoned[:1], [zoned[0], "time_zone: UTC"]):
         declare(site, keys)
-        for command in (("query", "FROM news"), ("run", "warm-to-cold", "--dataset", "news"), ("sweep",)):
+        for command in (("query", "FROM news"), ("run", "to-cold", "--dataset", "news"), ("sweep",)):
             ran = site.tiering(*command)
             assert ran.code != 0, (keys, command)
             assert "Write time_format: iso and time_zone: Asia/Shanghai again" in ran.err, (keys, command)

@@ -163,8 +163,25 @@ def test_such_a_byte_can_be_corrected_in_a_warm_unit(stack, owner):
 
 @slow
 def test_a_value_that_its_text_does_not_preserve_quarantines_its_unit_in_place(owner):
-    owner.sql("CREATE DOMAIN code AS bpchar; CREATE TYPE pair AS (a int, b int)")
-    values = "n, CASE WHEN n < 5 THEN ROW(NULL, NULL)::public.pair END, CASE n WHEN 7 THEN 'padded ' ELSE 'a' END"
-    owner.create("id int, candidate public.pair, tested public.code", values)
+    owner.sql("""CREATE TYPE pair AS (a int, b int); CREATE TYPE mood AS ENUM ('calm', 'glad');
+                 CREATE FUNCTION label(mood) RETURNS text IMMUTABLE RETURN 'calm';
+                 CREATE CAST (mood AS text) WITH FUNCTION label""")
+    values = "n, CASE WHEN n < 5 THEN ROW(NULL, NULL)::public.pair END, CASE n WHEN 7 THEN 'glad' ELSE 'calm' END"
+    owner.create("id int, candidate public.pair, tested public.mood", f"{values}::public.mood")
     owner.ok("install")
     owner.assert_quarantined("id = 7", "column tested")
+
+
+@slow
+def test_a_domain_keeps_trailing_spaces_that_were_written_after_the_check(owner):
+    owner.sql("CREATE DOMAIN code AS bpchar; CREATE DOMAIN label AS code; CREATE DOMAIN fixed AS char(4)")
+    owner.create("id int, a public.code, b public.label, c public.fixed", "n, 'a', CASE n WHEN 1 THEN 'b' END, 'c'")
+    owner.ok("install")
+    owner.move("things", "hot-to-warm")
+    [(table,)] = owner.sql("SELECT location FROM tiering.unit")
+    update = "UPDATE {} SET a = 'a  ', b = ' ' WHERE id = 7"
+    owner.twin(update.format("things"))
+    owner.sql(f"""ALTER TABLE {table} DISABLE TRIGGER sealed_rows; {update.format(table)};
+                  ALTER TABLE {table} ENABLE TRIGGER sealed_rows""")
+    owner.to_lake()
+    owner.assert_returns()

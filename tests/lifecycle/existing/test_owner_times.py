@@ -15,10 +15,11 @@ import pytest
 from pymongo import MongoClient
 
 from tests.suites.history.kill import run_killed
-from tests.suites.upgrade.releases import check_out, released_python
+from tests.suites.upgrade.releases import check_out, python_of
 from tests.support.setups.access_client import EASY
 from tests.support.setups.installation import NOW
 from tests.support.setups.mistakes import BACKUPS, BackedUpShop
+from tests.support.stale_reads import query_site_as_stored
 from tiering.access import open_access
 
 slow = pytest.mark.slow
@@ -33,7 +34,6 @@ TABLE = """
         UNION ALL SELECT -n, timestamptz '2026-06-15 03:00' - n * interval '1 day' FROM generate_series(0, 11) n
     ) t (n, ts)"""
 BEFORE_MARCH = "created_at < '2024-03-01'"
-KEPT_UTC = "This installation evaluates SQL with the time zone UTC"
 
 
 class ShanghaiShop(BackedUpShop):
@@ -54,6 +54,14 @@ datasets:
         self.move("orders", "hot-to-warm", "warm-to-cold")
         assert self.count("orders") == 12
         return self
+
+    def run_release(self, commit, *words):
+        """Run a command of an earlier release, and return its exit code."""
+        with self.entered():
+            variables = os.environ | {"PYTHONPATH": str(check_out(commit))}
+            return subprocess.run(
+                [python_of(commit), "-m", "tiering.cli", *words], env=variables, check=False
+            ).returncode
 
     def count_selected(self, *words):
         ran = self.ok(*words, "--dry-run", "--json")
@@ -95,40 +103,43 @@ def test_a_delete_and_an_update_select_what_psql_does_and_name_the_zone(shop):
 
 
 @slow
-def test_an_installation_of_0_7_keeps_utc_and_warns_until_its_owner_switches(shop, caplog):
-    with shop.entered():
-        variables = os.environ | {"PYTHONPATH": str(check_out("0e131b9b"))}
-        subprocess.run([released_python(), "-m", "tiering.cli", "install"], env=variables, check=True)
+def test_an_installation_of_0_7_uses_the_databases_zone_after_the_upgrade(shop):
+    assert shop.run_release("0e131b9b", "install") == 0
     shop.install_and_move()
-
-    def warnings_of(*words):
-        caplog.clear()
-        shop.ok(*words, "--dry-run")
-        return caplog.text
-
-    delete = "delete", "orders", "--where", BEFORE_MARCH
-    assert shop.count_selected(*delete)[0] == 1
-    assert KEPT_UTC in (warning := warnings_of(*delete))
-    assert KEPT_UTC in warnings_of("convert", "orders", "--set", "due_on = due::date")
-    assert KEPT_UTC not in warnings_of("delete", "orders", "--where", "created_at < '2024-03-01Z'")
-    assert KEPT_UTC not in warnings_of("update", "orders", "--set", "due = upper(due)", "--where", "id = 1")
-    assert "--sql-settings database" in flatten(shop.tiering("doctor").out)
-    for engine in ("duckdb", "postgres"):
-        unaffected = "SELECT count(*), max(created_at) FROM orders WHERE created_at < now() AND day > '2024-03-01'"
-        assert "warnings" not in shop.ok("query", unaffected, "--engine", engine, "--json").json
-
-    shop.ok(*command_in(warning, "tiering install")[1:])
-    shop.ok("install")
-    assert shop.count_selected(*delete)[0] == 0
-    assert KEPT_UTC not in warnings_of(*delete)
-    assert "--sql-settings database" not in flatten(shop.tiering("doctor").out)
+    assert shop.count_selected("delete", "orders", "--where", BEFORE_MARCH)[0] == 0
 
 
 @slow
-def test_constraints_use_the_databases_settings_even_if_the_installation_keeps_utc(shop, tmp_path):
-    shop.ok("install", "--sql-settings", "utc")
+@pytest.mark.parametrize(("command", "choice"), [("delete", "utc"), ("delete", "database"), ("update", "utc")])
+def test_a_change_that_0_9_began_is_finished_in_the_zone_in_which_it_began(shop, command, choice):
+    """The condition selects the orders 2 to 4 in UTC, and also the order 1 in Shanghai."""
+    condition = "created_at >= '2024-03-01' AND id BETWEEN 1 AND 4"
+    words = [command, "orders", "--where", condition, "--reason", "test", "--yes"]
+    if command == "update":
+        words += ["--set", "due_on = created_at::date", "--set", "day = day"]
+    assert shop.run_release("e029a591b", "install", "--sql-settings", choice) == 0
+    assert shop.run_release("e029a591b", "run", "hot-to-warm", "--dataset", "orders", "--at", NOW.isoformat()) == 0
+    shop.sql("ALTER TABLE tiering.audit ADD CONSTRAINT stop CHECK (begin_at <> '2024-03-01Z') NOT VALID")
+    assert shop.run_release("e029a591b", *words) != 0
+    shop.sql("ALTER TABLE tiering.audit DROP CONSTRAINT stop")
+
+    shop.ok("install")
+    assert shop.query("SELECT id FROM orders WHERE id BETWEEN 1 AND 4 AND due_on IS NULL ORDER BY id") == [(1,), (2,)]
+    shop.ok(*words)
+
+    zone = "UTC" if choice == "utc" else "Asia/Shanghai"
+    shop.twin("ALTER TABLE orders DROP CONSTRAINT local_day")
+    change = "DELETE FROM orders" if command == "delete" else "UPDATE orders SET due_on = created_at::date"
+    shop.twin(f"SET TimeZone = '{zone}'; {change} WHERE {condition}")
+    assert shop.count_selected("delete", "orders", "--where", "created_at::date = day AND id = 5")[0] == 1
+    shop.assert_returns()
+
+
+@slow
+def test_constraints_use_the_databases_settings(shop, tmp_path):
+    shop.ok("install")
     before = shop.back_up()
-    shop.ok("verify", "--store", "postgresql", "--prove")
+    shop.ok("backups", "verify", "--store", "postgresql", "--prove")
     shop.install_and_move()
 
     deleted = shop.ok("delete", "orders", "--where", "id IN (0, 1)", "--reason", "a mistake", "--yes", "--json").json
@@ -136,7 +147,8 @@ def test_constraints_use_the_databases_settings_even_if_the_installation_keeps_u
     shop.own("DELETE FROM orders WHERE id = -1")
     shop.repair("orders", before)
     shop.ok("update", "orders", "--set", "day = day", "--where", "id IN (0, 2)", "--reason", "no change", "--yes")
-    refused = shop.tiering("update", "orders", "--set", "day = created_at", "--where", "id = 2", "--yes")
+    in_utc = "day = created_at AT TIME ZONE 'UTC'"
+    refused = shop.tiering("update", "orders", "--set", in_utc, "--where", "id = 2", "--yes")
     assert "local_day" in refused.err
 
     header = "id,created_at,day\n"
@@ -224,13 +236,13 @@ def test_a_time_column_is_cast_in_utc_while_constraints_use_the_databases_zone(s
 
 
 @slow
-def test_a_trigger_stores_the_local_time_even_if_the_installation_keeps_utc(shop):
+def test_a_trigger_stores_the_local_time(shop):
     shop.own("""ALTER TABLE orders ADD updated_at timestamp;
                 CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql
                   AS 'BEGIN NEW.updated_at = now(); RETURN NEW; END';
                 CREATE TRIGGER touch BEFORE UPDATE ON orders FOR EACH ROW
                   WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION touch()""")
-    shop.ok("install", "--sql-settings", "utc")
+    shop.ok("install")
     shop.install_and_move()
     words = "update", "orders", "--set", "due = 'soon'", "--where", "id IN (0, 1)", "--reason", "a test", "--yes"
     [(began_at,)] = shop.sql("SELECT localtimestamp")
@@ -255,9 +267,9 @@ def test_interrupted_work_is_finished_in_the_zone_in_which_it_began(shop, comman
     changed = "SELECT count(due_on) FROM orders"
     for change in range(1, 200, 2):
         assert run_killed(world, words, change) is None
-        if shop.query(changed) != [(0,)]:
+        if query_site_as_stored(shop, changed) != [(0,)]:
             break
-    assert shop.query(changed) < [(6,)]
+    assert query_site_as_stored(shop, changed) < [(6,)]
 
     shop.set_database("TimeZone = UTC")
     shop.own("ALTER TABLE orders DROP CONSTRAINT local_day")
@@ -284,33 +296,6 @@ def test_documents_are_selected_in_the_databases_zone_or_not_at_all(shop):
 
 
 @slow
-def test_the_default_engine_warns_only_if_the_rows_bring_a_difference_out(shop):
-    shop.own("""ALTER TABLE orders ALTER due TYPE text COLLATE "en-x-icu", ALTER created_at DROP NOT NULL;
-                CREATE COLLATION caseless (PROVIDER = icu, LOCALE = 'en-u-ks-level2', DETERMINISTIC = false);
-                ALTER TABLE orders ADD buyer text COLLATE caseless, ADD city text COLLATE "C";
-                UPDATE orders SET due = 'bee', due_on = day, city = 'Oslo'""")
-    shop.install_and_move()
-    statements = {
-        "SELECT due, count(*) FROM orders GROUP BY 1 ORDER BY 1": "by code point",
-        "SELECT due, max(due_on) FROM orders GROUP BY 1 ORDER BY 2 DESC": "NULLs last",
-        "SELECT id FROM orders ORDER BY created_at DESC LIMIT 1": "NULLs last",
-        "SELECT count(*) FROM orders WHERE city ILIKE 'e%'": "leaves them unchanged",
-    }
-
-    def warnings_of(statement):
-        return " ".join(shop.ok("query", statement, "--json").json.get("warnings", ()))
-
-    *listed, unlisted = map(warnings_of, statements)
-    assert listed == ["", "", ""]
-    assert ("not known to give" in unlisted, "leaves them unchanged" in unlisted) == (True, False)
-    assert "treats some different texts as equal" in warnings_of("SELECT count(DISTINCT buyer) FROM orders")
-    shop.own("INSERT INTO orders (id, due, city) VALUES (100, 'Yak', 'Évry')")
-    for statement, cause in statements.items():
-        assert cause in warnings_of(statement)
-        assert "`--engine postgres` gives PostgreSQL's result" in warnings_of(statement)
-
-
-@slow
 def test_a_hold_on_dates_says_that_they_are_in_utc(shop):
     shop.ok("install")
     words = "hold", "place", "orders", "--reason", "a case"
@@ -318,3 +303,24 @@ def test_a_hold_on_dates_says_that_they_are_in_utc(shop):
     assert (
         "midnight UTC" not in shop.ok(*words, "--from", "2024-03-01T00:00+08:00", "--to", "2024-04-01T00:00+08:00").err
     )
+
+
+@slow
+def test_a_file_must_state_the_zone_of_its_times(shop, tmp_path):
+    """COPY would read them as times in Shanghai, so reading them as UTC would shift them by eight hours."""
+    shop.ok("install")
+    file = tmp_path / "orders.csv"
+    load = ("load", file, "--dataset", "orders")
+    file.write_text("id,created_at\n100,2026-06-15 03:00\n")
+
+    refused = shop.tiering(*load)
+    assert refused.code == 1
+    assert "--zone Asia/Shanghai" in flatten(refused.err)
+    shop.ok(*load, "--zone", "Asia/Shanghai")
+    file.write_text("id,created_at\n101,2026-06-14 19:00\n")
+    shop.ok(*load, "--zone", "UTC")
+    file.write_text("id,created_at\n102,2026-06-14T19:00Z\n")
+    shop.ok(*load)
+
+    loaded = shop.sql("""SELECT created_at FROM "Shop".orders WHERE id >= 100""")
+    assert loaded == [(datetime(2026, 6, 14, 19, tzinfo=UTC),)] * 3

@@ -115,7 +115,7 @@ def test_the_dump_is_the_same_after_untier(owner, tablespace, wal_budget):
     owner.own(f'ALTER TABLE january SET TABLESPACE {tablespace}; ALTER INDEX "my key" SET TABLESPACE {tablespace}')
     before = owner.dump()
     owner.move()
-    owner.ok("run", "warm-to-cold", "--at", NOW)
+    owner.ok("run", "to-cold", "--at", NOW)
     owner.ok("undo", "views/2025-01-01", "--reason", "test", "--at", NOW)
     owner.sql("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC")
     owner.set_policy(("datasets:", f"sweep: {{wal_budget: {wal_budget}}}\ndatasets:"))
@@ -171,6 +171,7 @@ def test_without_a_record_it_is_no_more_open_than_its_siblings(owner, other_tena
     objects = [["grant", "GRANT SELECT ON", f"TO {TENANT}"], ["index", "CREATE INDEX by_n ON", "USING btree (n)"]]
     as_in_0_4 = json.dumps({"partition_objects": objects})
     owner.sql(f"UPDATE tiering.move SET details = details - 'partition_definition' || '{as_in_0_4}'")
+    owner.sql("UPDATE tiering.schema_version SET version_num = '7'")
     owner.ok("untier", "views")
     assert owner.count_as_tenant() == visible_count
     identity = "SELECT relreplident FROM pg_class JOIN pg_index ON indrelid = oid WHERE indexrelid = 'by_n'::regclass"

@@ -69,7 +69,7 @@ class PartitionedInstallation(OrdersInstallation):
         return sorted(name for (name,) in self.own(statement))
 
     def to_lake(self):
-        self.ok("run", "warm-to-cold", "--at", NOW)
+        self.ok("run", "to-cold", "--at", NOW)
         assert self.count("views") == 1
         assert self.sql("SELECT DISTINCT tier FROM tiering.unit") == [("cold",)]
         self.assert_same_answer("views")
@@ -103,7 +103,7 @@ def test_partitions_of_local_months_go_to_the_lake_and_back(owner, kind):
 
 
 @slow
-def test_the_offset_of_a_time_option_counts_with_the_new_defaults(owner):
+def test_the_offset_of_a_time_option_counts(owner):
     owner.create("timestamp", **UNTIL_JANUARY)
     owner.set_policy("table: Shop.views, key: [id], time_zone: Europe/Berlin, storage: {STANDARD_IA: 7mo}")
     owner.ok("install")
@@ -116,9 +116,6 @@ def test_the_offset_of_a_time_option_counts_with_the_new_defaults(owner):
         units = owner.ok("rehydrate", "views", "--at", NOW, *first_hour_in_berlin).json["units"]
         return [entry["begin"][:7] for entry in objects], [entry["unit"]["begin"][:7] for entry in units]
 
-    assert selected() == (["2024-12"], ["2024-12"])
-    with (owner.directory / "deployments" / "policies.yaml").open("a") as policy:
-        policy.write("strict_inputs: true\n")
     assert selected() == (["2025-01"], ["2025-01"])
 
 
@@ -233,7 +230,8 @@ def test_a_writer_passes_while_a_lock_is_sought_behind_a_long_transaction(owner)
 @slow
 def test_a_collection_keeps_its_name_and_lends_its_indexes(fresh_settings, tmp_path):
     owner = PartitionedInstallation.configured(fresh_settings, tmp_path)
-    owner.set_policy("collection: pageViews, key: [_id], fields: {who: text}, subject: who")
+    acknowledged = 'acknowledge: ["unique:who_1", "ttl:gone_1"]'
+    owner.set_policy(f"collection: pageViews, key: [_id], fields: {{who: text}}, subject: who, {acknowledged}")
     with MongoClient(owner.setting("hot_mongo_url")) as client:
         database = client.get_default_database()
         database.pageViews.create_index("who", unique=True, collation={"locale": "de"})
@@ -242,7 +240,7 @@ def test_a_collection_keeps_its_name_and_lends_its_indexes(fresh_settings, tmp_p
         times = [datetime(year, 6, 1, tzinfo=UTC) for year in (2024, 2025, 2026)]
         database.pageViews.insert_many({"at": at, "who": f"visitor-of-{at.year}"} for at in times)
         owner.ok("install")
-        owner.ok("run", "warm-to-cold", "--at", NOW)
+        owner.ok("run", "to-cold", "--at", NOW)
         indexes = database.warm_views.index_information()
         assert indexes.keys() == {*database.pageViews.index_information(), "tiering_collection"}
         assert not any({"unique", "expireAfterSeconds"} & index.keys() for index in indexes.values())

@@ -22,7 +22,7 @@ OWN_TABLES = "SELECT tablename FROM pg_tables WHERE schemaname IN ('tier_trash',
 
 def test_a_drafted_chunk_leaves_at_its_compressed_size_and_its_candles_stay(site):
     site.create(symbols=150, minutes=1000).add_candles()
-    site.ok("init", "Shop.bars", "--after", "30d", "--out", "draft.yaml")
+    site.ok("init", "Shop.bars", "--older-than", "30d", "--out", "draft.yaml")
     [entry] = yaml.safe_load((site.directory / "draft.yaml").read_text())["datasets"].values()
     assert entry["unit"] == "7d"
     site.ok("install")
@@ -157,7 +157,7 @@ def test_equal_values_keep_their_own_form(site, value, route):
 def test_the_extension_need_not_be_on_the_search_path(site):
     site.create(symbols=2).sql("GRANT CREATE ON SCHEMA public TO PUBLIC")  # so that our sessions do not append it
     site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET search_path = twin")
-    site.ok("init", "Shop.bars", "--after", "30d", "--out", "draft.yaml")
+    site.ok("init", "Shop.bars", "--older-than", "30d", "--out", "draft.yaml")
     site.ok("install")
     assert site.export().code == 0
     assert site.routes() == ["chunks"]
@@ -171,7 +171,7 @@ def test_the_draft_names_a_referenced_table_of_the_default_schema(site):
     )
     site.create(symbols=2, hypertable=reference + HYPERTABLE)
     site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET search_path = public")
-    site.ok("init", "Shop.bars", "--after", "30d", "--out", "draft.yaml")
+    site.ok("init", "Shop.bars", "--older-than", "30d", "--out", "draft.yaml")
     assert "public.venues" in (site.directory / "draft.yaml").read_text()
 
 
@@ -259,8 +259,8 @@ def test_the_trash_lets_an_enum_be_replaced_and_tiering_be_removed(site):
     site.both("ALTER TABLE bars ADD side public.side")
     site.ok("install")
     site.export()
-    site.ok("migration", "begin")
-    site.ok("migration", "end")
+    site.ok("enum-migration", "begin")
+    site.ok("enum-migration", "end")
     site.assert_returns_equal()
     site.ok("untier", "bars", "--resume-tiering")
     site.compress()

@@ -18,7 +18,7 @@ from tests.support.wait import run_program
 pytestmark = pytest.mark.slow
 
 KILLS = 50
-EXPORT = ["run", "warm-to-cold", "--dataset", "bars", "--at", NOW.isoformat()]
+EXPORT = ["run", "to-cold", "--dataset", "bars", "--at", NOW.isoformat()]
 
 
 def test_kills_lose_double_and_change_nothing(native_timescale, fresh_settings, tmp_path):

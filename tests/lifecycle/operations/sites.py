@@ -3,6 +3,7 @@
 import shutil
 from contextlib import contextmanager
 from copy import copy
+from dataclasses import replace
 
 from dotenv import set_key
 from pyiceberg import catalog
@@ -11,6 +12,7 @@ from tests.corrections.notes import COLD, DEFINITIONS, DOCUMENTS, HOT, OLDER, PO
 from tests.corrections.tiered_notes import PEOPLE, TieredNotes
 from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
+from tiering.model.unfinished import Staleness
 from tiering.query.api import query
 
 AGES = (HOT, WARM, COLD, OLDER)
@@ -73,6 +75,7 @@ class NotesSite(Site):
 
     def declare(self):
         text = f"{POLICY}  {TABLE}: {VISITS}\n  {DOCUMENTS}: {DEFINITIONS[DOCUMENTS]}\n"
+        text = text.replace("late: replace", "late: accept")
         (self.directory / "deployments" / "policies.yaml").write_text(text)
 
     def fill(self):
@@ -94,6 +97,7 @@ class NotesSite(Site):
         ages = {time_of(age): age for age in range(100)}
         notes = {}
         with self.stores() as stores:
+            stores = replace(stores, tolerates=lambda dataset, staleness: staleness is Staleness.DROP)  # for `discard`
             for name in self.datasets:
                 for row in query(stores, f"SELECT person, ts, note FROM {name}").to_pylist():
                     key = (name, row["person"], ages[row["ts"]])

@@ -13,7 +13,7 @@ from tiering.lifecycle.plan import ages
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.run_report import RunReport
 from tiering.model import Span, TenantRetention, Tier, Transition
-from tiering.model.defaults import AgeFrom
+from tiering.model.choices import AgeFrom
 
 NOW = datetime(2030, 6, 15, tzinfo=UTC)
 IDLE = dataset(policy=policy(warm_to_cold=Span(months=3), retention=Span(months=12)), age_from=AgeFrom.CALENDAR)

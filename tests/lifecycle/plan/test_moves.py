@@ -16,6 +16,7 @@ from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.errors import VerificationError
 from tiering.lifecycle.plan.moves import RESUMABLE_STATES, LateRows, check_plan, plan_moves
 from tiering.model import Dataset, Move, Residence, Span, State, Stay, Tier, Transition
+from tiering.model.choices import AgeFrom
 
 
 def far_along(homes: Sequence[Residence]) -> dict[str, int]:
@@ -75,8 +76,10 @@ def test_age_counts_from_the_end_of_the_unit() -> None:
     assert isinstance(plan_one(home, exact, exact), Move)
 
 
-def test_a_stalled_feed_does_not_age_anything_out() -> None:
-    stay = plan_one(residence("2026-05-01"), newest=datetime(2026, 5, 3, tzinfo=UTC))
+def test_a_stalled_feed_stops_the_aging_only_with_ages_from_the_newest_row() -> None:
+    newest = datetime(2026, 5, 3, tzinfo=UTC)
+    assert isinstance(plan_one(residence("2026-05-01"), newest=newest), Move)
+    (stay,) = plan_moves(dataset(age_from=AgeFrom.NEWEST_ROW), [residence("2026-05-01")], newest, NOW).stays
     assert isinstance(stay, Stay)
     assert stay.reasons[0].code == "newest"
 
@@ -85,8 +88,8 @@ def test_future_rows_do_not_advance_the_reference_clock() -> None:
     assert isinstance(plan_one(residence("2026-06-29"), newest=datetime(2999, 1, 1, tzinfo=UTC)), Stay)
 
 
-def test_an_empty_dataset_has_no_reference() -> None:
-    plan = plan_moves(BARS, [residence("2016-01-05")], None, NOW)
+def test_an_empty_dataset_has_no_newest_row_to_count_from() -> None:
+    plan = plan_moves(dataset(age_from=AgeFrom.NEWEST_ROW), [residence("2016-01-05")], None, NOW)
     assert plan.reference is None
     assert plan.stays[0].reasons[0].code == "no_rows"
 
@@ -219,20 +222,21 @@ def test_every_unit_moves_or_stays_with_a_reason(
 
 
 @pytest.mark.slow
-@given(ledgers(), recent_instants, recent_instants)
+@given(ledgers(), recent_instants, recent_instants, st.sampled_from(AgeFrom))
 def test_held_units_never_expire_and_young_ones_never_move(
-    ledger: tuple[Dataset, list[Residence]], now: datetime, newest: datetime
+    ledger: tuple[Dataset, list[Residence]], now: datetime, newest: datetime, age_from: AgeFrom
 ) -> None:
     of, homes = ledger
-    plan = plan_moves(of, homes, newest, now)
+    plan = plan_moves(replace(of, age_from=age_from), homes, newest, now)
+    reference = now if age_from is AgeFrom.CALENDAR else min(now, newest)
     by_name = {home.unit.name: home for home in homes}
     for move in plan.moves:
         home = by_name[move.unit.name]
         assert not (move.transition is Transition.EXPIRE and home.hold)
         if home.move_state not in RESUMABLE_STATES and move.transition is not Transition.MERGE:
-            assert home.unit.end <= min(now, newest)
+            assert home.unit.end <= reference
             assert move.due_at is not None
-            assert move.due_at <= min(now, newest)
+            assert move.due_at <= reference
 
 
 @pytest.mark.slow

@@ -7,16 +7,16 @@ import pytest
 from tests.support.builders import NOW, unit
 from tests.support.move_details import move_details
 from tiering.lifecycle.plan.undo import plan_rescue, plan_undo
-from tiering.model import Form, State, Tier, Transition
+from tiering.model import Form, State, Tier
 from tiering.stores.ledger.move_details import SupersededCopy
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, UnitRecord
 
 WARM = UnitRecord(unit(), Tier.WARM, "warm.bars", False, 1, 1)
 BEFORE = SupersededCopy(tier=Tier.WARM, row_count=1)
 
 
 def move(move_id, transition, target="warm.bars", **details):
-    fields = (Transition(transition), State.COMMITTED, "", target, move_details(**details))
+    fields = (MoveKind(transition), State.COMMITTED, "", target, move_details(**details))
     return MoveRecord(move_id, WARM.unit, *fields, 0, 0, 0, 0, {}, "", "", 0)
 
 

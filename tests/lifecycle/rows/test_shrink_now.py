@@ -77,7 +77,7 @@ def test_only_a_backup_after_the_move_counts_as_a_second_copy(open_shop):
     shop.ok("backups", "init")
     shop.ok("backup", "lake")
     shop.move("events", "to-cold", at="2200-01-01T00:00Z")  # the old copy gets this date, and is deleted all the same
-    assert "only copy of 1 unit" in shop.tiering("shrink", "events", "--now").err
+    assert "only copy of 2 units" in shop.tiering("shrink", "events", "--now").err
     shop.ok("backup", "lake")
     assert "also have a backup" in shop.ok("shrink", "events", "--now", "--yes").err
     assert not trash_of(shop)

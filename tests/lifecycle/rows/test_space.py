@@ -46,7 +46,7 @@ def limit(shop, keys, route="batches"):
 
 
 def run(shop, days=0, dataset="events"):
-    return shop.tiering("run", "warm-to-cold", "--dataset", dataset, "--at", NOW + timedelta(days), "--json")
+    return shop.tiering("run", "to-cold", "--dataset", dataset, "--at", NOW + timedelta(days), "--json")
 
 
 def waiting(result):
@@ -253,7 +253,9 @@ def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_hist
             fields = {"publish_time": days_ago(days), "symbol": "AAPL", "source": "test", "title": "A"}
             database.news.insert_many({**fields, "image": rng.randbytes(60_000)} for _ in range(300 if days else 9))
         database.client.admin.command("fsync")
-        [source] = site.ok("init", "news", "--after", "1d", "--at", NOW, "--json").json["sources"]
+        [source] = site.ok("init", "news", "--older-than", "1d", "--out", "draft.yaml", "--at", NOW, "--json").json[
+            "sources"
+        ]
         assert source["lake_bytes"] == pytest.approx(36e6, rel=0.3)
         for budget, count in (("27MB", 1), ("none", 0)):
             site.set_policy(("grace: 1d", f"grace: 1d, disk_budget: {budget}"))

@@ -13,6 +13,7 @@ from tests.support.setups.installation import NOW
 from tests.support.setups.shop import PARENT_AND_CHILD, OrdersInstallation
 from tests.support.time_keys import EPOCH_MILLIS, KEY_TYPES, make_key, make_undated_keys, policy_keys
 from tiering import access
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import open_current_stores, reuse_stores
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.planning.row_survey import count_units
@@ -147,6 +148,22 @@ def test_a_range_of_ulids_has_the_other_text_that_its_collation_sorts_into_it(fr
         assert sorted((row["n"],) for row in client.read("orders", COLD, WARM)) == shop.twin(select)
 
 
+@reuse_stores()
+@pytest.mark.slow
+@pytest.mark.parametrize("settings_name", ["fresh_settings", "fresh_two_database_settings"])
+def test_the_client_sorts_ulids_and_other_text_by_the_collation(request, tmp_path, settings_name):
+    shop = create_orders(request.getfixturevalue(settings_name), tmp_path, "ulid", 'text COLLATE "en-x-icu"')
+    shop.ok("install")
+    expected = shop.twin("SELECT n FROM orders ORDER BY id")
+    assert expected != shop.twin('SELECT n FROM orders ORDER BY id COLLATE "C"')
+    for transition in ("hot-to-warm", "warm-to-cold"):
+        shop.move("orders", transition)
+        with shop.entered(), access.open_sync_access(budgets=PATIENT) as client:
+            for limit in (0, 5):
+                rows = client.read("orders", EARLIEST, LATEST, limit=limit)
+                assert [(row["n"],) for row in rows] == expected[: limit or None]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("pg_type", "cause"), [('text COLLATE "cs-x-icu"', "collation"), ("char(26)", "needs text")])
 def test_ulids_that_do_not_sort_are_refused(fresh_settings, tmp_path, pg_type, cause):
@@ -166,7 +183,7 @@ def test_hashes_that_look_dated_pause_the_table_until_acknowledged(fresh_setting
     shop.ok("install")
     shop.own(f"INSERT INTO orders SELECT {hashed_key} FROM generate_series(1, 500) n")
     for transition in ("hot-to-warm", "expire"):
-        result = shop.tiering("run", transition, "--at", NOW, "--yes")
+        result = shop.tiering("run", shown_name(transition), "--at", NOW, "--yes")
         assert shop.count("orders") == 513
         assert "random_keys" in result.out + result.err
     shop.add_key("orders", "acknowledge: [random_keys]")
@@ -205,8 +222,9 @@ def test_init_proposes_the_key_unless_a_timestamp_has_an_index(fresh_settings, t
     shop.sql("DROP SCHEMA twin CASCADE")
 
     def draft(*words):
-        shop.tiering("init", "--min-mb", 0, "--out", "draft.yaml", "--force", "--at", NOW, *words)
-        datasets = yaml.safe_load((shop.directory / "draft.yaml").read_text())["datasets"] or {}
+        if shop.tiering("init", "--min-mb", 0, "--out", "draft.yaml", "--force", "--at", NOW, *words).code == 3:
+            return {}
+        datasets = yaml.safe_load((shop.directory / "draft.yaml").read_text())["datasets"]
         return {entry["table"]: entry for entry in datasets.values()}
 
     entries = draft()

@@ -72,7 +72,7 @@ def test_a_delete_and_its_undo_reach_sealed_rows_and_rows_without_a_time(open_sh
     interrupt(shop, "events", 1000)
     number = shop.ok("delete", "events", "--where", "n IN (5, 1900)", "--json").json["number"]
     shop.move("events", "hot-to-warm")
-    assert shop.query("SELECT count(*), count(*) FILTER (n IN (5, 1900)) FROM events") == [(1999, 0)]
+    assert shop.query("SELECT count(*), count(*) FILTER (WHERE n IN (5, 1900)) FROM events") == [(1999, 0)]
     shop.ok("undo", "--delete", number)
     shop.assert_same_answer("events")
     assert "untier orders" in shop.tiering("delete", "items", "--where", "id = 1").err

@@ -202,7 +202,7 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: InstalledTable, chan
     report = checked.report
     assert record.state is State.QUARANTINED
     assert report is not None
-    assert "symbol=S1" in report.failures[0].samples[0]
+    assert report.failures[0].samples == (), "the report of a step reaches Prefect"
     assert stored(world) == []
     lifecycle.release_unit(world.stores, record.unit, "test", "prices checked against the exchange")
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED

@@ -79,7 +79,7 @@ UNHEALTHY = {
     "time series": (
         check_mongo("mongo", MongoFacts("8.0.4", time_series=("a.b",))),
         DoctorVerdict.LIMIT,
-        "ordinary coll",
+        "the role `backup`",
     ),
     "ElastiCache": (
         check_redis("redis", RedisFacts("Redis 7.1.0", missing=("psync", "config"))),

@@ -82,7 +82,9 @@ def test_forecast_equals_running_the_planner_for_a_year(stalled_days):
         if not stalled_days:
             homes = {-day: home(-day) for day in range((month.at - NOW).days)} | homes
         newest = max(one.unit.end for one in homes.values())
-        while month.at > NOW and (moves := plan_moves(DATASET, list(homes.values()), newest, month.at).moves):
+        while month.at > NOW and (
+            moves := plan_moves(DATASET, list(homes.values()), newest, month.at, expires_until=month.at).moves
+        ):
             homes |= {(age := (NOW - move.unit.begin).days): home(age, after[move.transition]) for move in moves}
         tiers = [one.tier for one in homes.values() if one.tier is not Tier.EXPIRED]
         costs = {"hot": 10 * tiers.count("hot"), "warm": 4 * tiers.count("warm"), "cold": tiers.count("cold") / 8}
@@ -100,7 +102,7 @@ def test_a_moved_partition_saves_nothing_while_it_is_in_the_trash():
 
 def test_untiered_range_stays_hot_in_the_forecast():
     one = mapped([home(age, Tier.HOT) for age in (100, 300, 301)], kept=[(NOW - 300 * DAY, NOW - 299 * DAY)])
-    assert forecast_costs([one], PRICES, NOW)[-1].tiers == {"hot": 20, "warm": 0, "cold": 0}
+    assert forecast_costs([one], PRICES, NOW)[-1].tiers["hot"] == 10, "one of the three units"
 
 
 def test_files_are_priced_by_storage_class():

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tiering.model import Dataset, Policy, Residence, Span, State, Tier, Transition, Unit
+from tiering.model.choices import AgeFrom
 from tiering.monitor.plan.schedules import DatasetProgress, RecentRuns, find_stalls
 
 NOW = datetime(2024, 1, 31, tzinfo=UTC)
@@ -46,7 +47,12 @@ CASES = {
     "a first load": ([unit(30, HOT)], {}, []),
     "no run has ever succeeded": ([unit(30, HOT)], {"have_failed": True}, [(TO_WARM, 30)]),
     "moves have stopped": ([unit(12, WARM), unit(11, HOT)], {}, [(TO_WARM, 11)]),
-    "the feed has rested": ([unit(12, WARM), unit(11, HOT)], {"feed": (5, 1)}, []),
+    "the feed has rested": ([unit(12, WARM), unit(11, HOT)], {"feed": (5, 1)}, [(TO_WARM, 11)]),
+    "ages have rested with the feed": (
+        [unit(12, WARM), unit(11, HOT)],
+        {"feed": (5, 1), "dataset": replace(DATASET, age_from=AgeFrom.NEWEST_ROW)},
+        [],
+    ),
     "there is no warm stage": (
         [unit(71, COLD), unit(70, HOT)],
         {"dataset": replace(DATASET, policy=replace(POLICY, hot_to_warm=None))},

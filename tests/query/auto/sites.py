@@ -12,8 +12,8 @@ from tests.query.auto.calls import COLUMN_TYPES, MOOD, MOODS, ORDINARY, quote
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.reporting import ReportingInstallation, Workload
 from tiering.context import load_policies
-from tiering.model.defaults import QueryEngine
-from tiering.model.time_settings import SqlSettings, TimeSettings
+from tiering.model.choices import QueryEngine
+from tiering.model.time_settings import TimeSettings
 from tiering.query import QueryOptions, run_query
 from tiering.stores.opening import open_stores
 
@@ -74,7 +74,7 @@ class AutoSite(ReportingInstallation):
         """Return the answer, with its rows as tuples in `last_rows` and its warnings in `last_warnings`."""
         times = TimeSettings(zone, "ISO, DMY")
         self.last_warnings = []
-        options = QueryOptions(None, self.last_warnings.append, progress, settings=SqlSettings(times, times))
+        options = QueryOptions(None, self.last_warnings.append, progress, times=times)
         answer = run_query(self.stores, statement, engine, options)
         self.last_rows = list(zip(*(column.to_pylist() for column in answer.rows.columns), strict=True))
         return answer
@@ -117,9 +117,9 @@ def _is_same_value(value, expected):
 
 
 @contextmanager
-def open_site(settings, directory):
+def open_site(settings, directory, workload=MIXED):
     settings = without_mongo(settings)
-    with AutoSite.open(settings, directory, MIXED) as site:
+    with AutoSite.open(settings, directory, workload) as site:
         assert {tier for (tier,) in site.sql("SELECT tier FROM tiering.unit")} == {"warm", "cold"}
         policies = load_policies(directory / "deployments" / "policies.yaml")
         twin = psycopg2.connect(site.setting("hot_pg_url"), dbname=site.twin_database)

@@ -6,7 +6,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.query.auto.statements import IN_DUCKDB, IN_POSTGRES, WITH_A_LAST_STEP
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query.plan.syntax import BadQuery
 
 pytestmark = pytest.mark.slow
@@ -30,6 +30,7 @@ def test_the_result_is_the_plain_tables(site, statement):
         "SELECT id FROM special WHERE due < '2025-01-01' AND created_at < '2026-01-01' ORDER BY id",
         "SELECT count(price), count(due), max(price), sum(price) FROM special",
         "SELECT count(*) FROM special WHERE price IS NULL",
+        "SELECT count(price), '_exact' FROM special",
         "SELECT extract(year FROM due) FROM special WHERE id = 2",
         "SELECT due FROM special WHERE id = 2",
         "SELECT due::timestamp FROM special WHERE id = 2",
@@ -50,10 +51,6 @@ def test_dates_follow_postgresqls_rules_for_a_zone(site, zone):
     times = "created_at + interval '4800 hours 30 minutes'"  # up to December 2026, when several zones changed
     site.assert_as_twin(f"SELECT id, ({times})::date, extract(hour FROM {times}) FROM mixed ORDER BY id", zone)
     site.assert_as_twin(f"SELECT id, ({times}) AT TIME ZONE '{zone}' FROM mixed ORDER BY id")
-
-    statement = f"SELECT id, extract(hour FROM {times}) FROM mixed ORDER BY id"
-    site.ask(statement, zone, QueryEngine.DUCKDB)
-    assert site.last_warnings or site.last_rows == site.ask_twin(statement, zone)[1]
 
 
 def test_postgresqls_errors_are_raised(site):
@@ -87,14 +84,15 @@ def test_a_function_with_side_effects_is_never_called(site):
     assert site.ask("SELECT count(*) FROM mixed WHERE random() < 2").rows.to_pylist() == [{"count": 240}]
 
 
-def test_a_statement_that_only_duckdb_understands_runs_there_with_a_warning(site):
-    answer = site.ask("SELECT strftime(max(created_at), '%Y') FROM mixed")
-    assert (answer.engine, site.last_rows) == (QueryEngine.DUCKDB, [("2026",)])
-    assert ["does not understand" in warning for warning in site.last_warnings] == [True]
-    site.ask("SELECT id, s._exact FROM special s WHERE id = 4")
-    assert (site.last_rows, site.last_warnings) == ([(4, None)], [])
-    site.ask("SELECT id / 2, _exact FROM special WHERE id = 4")
-    assert ["int4 / int4" in warning for warning in site.last_warnings] == [True]
+def test_a_statement_that_only_duckdb_understands_needs_that_engine(site):
+    for statement, rows in {
+        "SELECT strftime(max(created_at), '%Y') FROM mixed": [("2026",)],
+        "SELECT id / 2, s._exact FROM special s WHERE id = 5": [(2.5, None)],
+    }.items():
+        with pytest.raises(BadQuery, match="--engine duckdb"):
+            site.ask(statement)
+        site.ask(statement, engine=QueryEngine.DUCKDB)
+        assert (site.last_rows, site.last_warnings) == (rows, [])
     site.ask("SHOW TABLES")
     assert (site.last_rows, site.last_warnings) == ([("mixed",), ("special",)], [])
 
@@ -138,32 +136,19 @@ def test_explain_says_why_postgresql_runs_a_statement_and_what_it_fetches(site):
     assert ("temporary table", row_count) in fetched
 
 
-def test_the_policy_chooses_the_default_engine(site, tmp_path):
-    policy = site.directory / "deployments" / "policies.yaml"
-    before = policy.read_text()
-    statement = "SELECT max(id) / 2, count(*) FROM mixed"
-    try:
-        for keys, rows, is_warned in (
-            ("", [[119.5, 240]], True),
-            ("defaults: 0.9\nquery_engine: duckdb\n", [[119.5, 240]], True),
-            ("query_engine: auto\n", [[119, 240]], False),
-            ("defaults: 0.9\n", [[119, 240]], False),
-        ):
-            policy.write_text(keys + before)
-            answer = site.ok("query", statement, "--json").json
-            assert (answer["rows"], "warnings" in answer, answer["engine"]) == (rows, is_warned, "duckdb")
-        assert json.loads(site.ok("query", IN_POSTGRES[0], "--json").out)["engine"] == "postgres"
-        for exported in (
-            "SELECT id, id, a_int2 * 2, a_uuid, amount FROM mixed ORDER BY 1",
-            "SELECT amount FROM mixed WHERE false",
-            "SELECT due FROM special WHERE id = 2",
-            IN_POSTGRES[6],
-            WITH_A_LAST_STEP[2],
-        ):
-            site.ok("query", exported, "--out", tmp_path / "rows.parquet")
-            file = pq.ParquetFile(tmp_path / "rows.parquet").read()
-            expected = site.ask(exported, engine=QueryEngine.POSTGRES).rows
-            assert [column.to_pylist() for column in file.columns] == [column.to_pylist() for column in expected]
-            assert file.schema.types == expected.schema.types
-    finally:
-        policy.write_text(before)
+def test_the_default_engine_is_auto(site, tmp_path):
+    answer = site.ok("query", "SELECT max(id) / 2, count(*) FROM mixed", "--json").json
+    assert (answer["rows"], "warnings" in answer, answer["engine"]) == ([[119, 240]], False, "duckdb")
+    assert json.loads(site.ok("query", IN_POSTGRES[0], "--json").out)["engine"] == "postgres"
+    for exported in (
+        "SELECT id, id, a_int2 * 2, a_uuid, amount FROM mixed ORDER BY 1",
+        "SELECT amount FROM mixed WHERE false",
+        "SELECT due FROM special WHERE id = 2",
+        IN_POSTGRES[6],
+        WITH_A_LAST_STEP[2],
+    ):
+        site.ok("query", exported, "--out", tmp_path / "rows.parquet")
+        file = pq.ParquetFile(tmp_path / "rows.parquet").read()
+        expected = site.ask(exported, engine=QueryEngine.POSTGRES).rows
+        assert [column.to_pylist() for column in file.columns] == [column.to_pylist() for column in expected]
+        assert file.schema.types == expected.schema.types

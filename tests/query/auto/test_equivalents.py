@@ -4,9 +4,7 @@ PostgreSQL translates nothing here: it runs the original expression on a plain t
 DuckDB 2.
 """
 
-import math
 from contextlib import closing
-from decimal import Decimal
 from itertools import product
 
 import duckdb
@@ -26,13 +24,12 @@ from tests.query.auto.calls import (
     write_calls,
 )
 from tests.support.setups.few_datasets import without_mongo
-from tiering.model.time_settings import SqlSettings, TimeSettings
+from tiering.model.time_settings import TimeSettings
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.query.auto.plan.catalog import ENUM
 from tiering.query.auto.plan.equivalents import AGGREGATES, FUNCTIONS, MACROS, WINDOW_FUNCTIONS
-from tiering.query.auto.plan.steps import require_listed_as_written, translate_statement
-from tiering.query.auto.plan.tree import Unlisted
+from tiering.query.auto.plan.steps import translate_statement
 from tiering.query.auto.stores.analysis import analyze_statement
 from tiering.query.stores.duck import duckdb_connection
 from tiering.stores.opening import open_stores
@@ -41,7 +38,7 @@ pytestmark = pytest.mark.slow
 
 FAILED = "the engine reports an error"
 TYPES = [name for name in ORDINARY if name != ENUM]
-"""An enum is compared through macros of the engine, so test_random.py covers it."""
+"""DuckDB's copy of the table has no enum, so test_random.py covers it."""
 
 
 def values_of(name):
@@ -71,17 +68,12 @@ class Engines:
     def translate(self, statement, zone):
         times = TimeSettings(zone, "SQL, DMY")
         with (
-            analyze_statement(self.stores, statement, {}, SqlSettings(times, times), []) as analysis,
+            analyze_statement(self.stores, statement, {}, times) as analysis,
             analysis.read_tree() as (tree, catalog),
         ):
             translation = translate_statement(tree, catalog)
-            try:
-                require_listed_as_written(tree, catalog)
-                is_as_written = True
-            except Unlisted:
-                is_as_written = False
         assert translation.last_step is None
-        return translation.text, analysis.columns[1].type_oid, is_as_written
+        return translation.text, analysis.columns[1].type_oid
 
     def run_in_postgres(self, statement):
         try:
@@ -110,7 +102,7 @@ def engines(module_settings):
     with (
         open_stores(settings, parse_policies("datasets: {}", "policies.yaml")) as stores,
         closing(psycopg2.connect(settings.hot_pg_url.get_secret_value())) as connection,
-        duckdb_connection(None, threads=1) as engine,
+        duckdb_connection(threads=1) as engine,
     ):
         connection.autocommit = True
         yield Engines(stores, connection.cursor(), engine)
@@ -145,35 +137,17 @@ def is_same(value, expected):
 
 
 def compare(engines, select, ids, zone):
-    """Check a SELECT of `id` and a value, whose condition is `id IN (IDS)`. Return how many values DuckDB computed.
-
-    If the list says that the SELECT needs no translation, its own text is checked too.
-    """
-    text, type_oid, is_as_written = engines.translate(select.replace("IDS", "-1, -2"), zone)
+    """Check a SELECT of `id` and a value, whose condition is `id IN (IDS)`. Return how many values DuckDB computed."""
+    text, type_oid = engines.translate(select.replace("IDS", "-1, -2"), zone)
     engines.cursor.execute("SET TimeZone = %s", (zone,))
     expected = evaluate(engines.run_in_postgres, comparable(select, type_oid, is_duckdb=False), ids)
-    forms = {"UTC": text.replace("(-1), (-2)", "IDS")}
-    assert "IDS" in forms["UTC"]
-    answers = {}
-    for duckdb_zone, form in [*forms.items(), *([(zone, select)] if is_as_written else [])]:
-        engines.engine.execute(f"SET TimeZone = '{duckdb_zone}'")
-        found = evaluate(engines.run_in_duckdb, comparable(form, type_oid, is_duckdb=True), ids)
-        answers[form] = {number: value for number, value in found.items() if value is not FAILED}
-        if form is select:  # as written, only the value counts: DuckDB has its own types, and overflows later
-            pairs = [(n, value, expected[n]) for n, value in answers[form].items() if expected[n] is not FAILED]
-            different = [pair for pair in pairs if not is_close_as_written(*pair[1:])]
-        else:
-            different = [
-                (n, value, expected[n]) for n, value in answers[form].items() if not is_same(value, expected[n])
-            ]
-        assert not different, f"{form} in {zone}: (row, DuckDB, PostgreSQL) = {different[:5]}"
-    return len(answers[forms["UTC"]])
-
-
-def is_close_as_written(value, expected):
-    if isinstance(value, float) and isinstance(expected, float) and math.isnan(value):
-        return math.isnan(expected)
-    return value == expected or (isinstance(value, Decimal | int) and float(value) == expected)
+    form = text.replace("(-1), (-2)", "IDS")
+    assert "IDS" in form
+    found = evaluate(engines.run_in_duckdb, comparable(form, type_oid, is_duckdb=True), ids)
+    answers = {number: value for number, value in found.items() if value is not FAILED}
+    different = [(n, value, expected[n]) for n, value in answers.items() if not is_same(value, expected[n])]
+    assert not different, f"{form} in {zone}: (row, DuckDB, PostgreSQL) = {different[:5]}"
+    return len(answers)
 
 
 def covers_types(key):

@@ -9,7 +9,7 @@ import pytest
 from tests.query.auto.calls import MOOD, ORDINARY, ZONES, argument_types, quote, write_calls
 from tests.query.auto.sites import COLUMNS
 from tests.support.seeds import choose_seed
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query.auto.plan.catalog import ENUM
 from tiering.query.auto.plan.equivalents import AGGREGATES, FUNCTIONS
 from tiering.query.plan.syntax import BadQuery

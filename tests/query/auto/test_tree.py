@@ -12,7 +12,7 @@ from tests.query.auto.sites import open_site
 from tests.query.auto.statements import IN_DUCKDB, IN_POSTGRES, WITH_A_LAST_STEP
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.servers.stock_postgres import find_fetched
-from tiering.model.defaults import QueryEngine
+from tiering.model.choices import QueryEngine
 from tiering.query.auto.plan import tree
 
 

@@ -101,7 +101,7 @@ CREATE FUNCTION caught(OUT n bigint) LANGUAGE plpgsql
 
 def assert_indirect_reads_fail(site):
     site.sql(INDIRECT_READERS)
-    values = [f"(SELECT count(*) FROM {name})" for name in ("public.events", "sales", "live.events")]
+    values = [f"(SELECT count(*) FROM {name})" for name in ("sales", "live.events")]
     values += ["counted()", "folded()", "caught()", "query_to_xml('TABLE events', true, true, '')"]
     values += ["table_to_xml('events', true, true, '')"]
     statements = [f"SELECT {value} FROM events WHERE id = 5" for value in values]

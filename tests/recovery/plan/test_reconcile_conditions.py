@@ -1,8 +1,6 @@
-"""A reconciliation continues only with a later, intact file, and calls no loss an expiry."""
+"""A reconciliation continues only with a later, intact file."""
 
-from datetime import timedelta
-
-from tests.support.builders import dataset, policy, unit
+from tests.support.builders import dataset
 from tiering.recovery.plan import reconcile
 
 
@@ -21,10 +19,3 @@ def test_the_trash_of_another_dataset_or_of_a_delete_is_not_a_source():
 
 def test_a_column_whose_id_another_has_taken_is_named():
     assert reconcile.find_renumbered_column({1: "id", 3: "low", 4: "high"}, {"id": 1, "low": 2, "high": 3}) == "low"
-
-
-def test_a_missing_unit_is_lost_until_its_last_row_is_past_retention():
-    ends = unit().end.replace(year=2034)
-    assert reconcile.is_past_retention(dataset(), unit(), ends)
-    assert not reconcile.is_past_retention(dataset(), unit(), ends - timedelta(microseconds=1))
-    assert not reconcile.is_past_retention(dataset(policy=policy(retention=None)), unit(), ends)

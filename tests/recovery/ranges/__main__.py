@@ -18,10 +18,11 @@ for layout in LAYOUTS:
     print(
         f"{layout}: {dict(result.counts)}, {len(result.wrong)} silently wrong, {len(result.needless)} needless reports"
     )
-    examples = {(case.outcome.branches, case.restored): case for case in reversed(result.wrong + result.needless)}
+    failures = result.wrong + result.needless + result.false_alarms
+    examples = {(case.outcome.branches, case.restored): case for case in reversed(failures)}
     for case in examples.values():
         print(f"  {case} -> {case.outcome.rows} by {sorted(case.outcome.branches)}", flush=True)
-    failed_count += len(result.wrong) + len(result.needless)
+    failed_count += len(failures)
     lines += dict.fromkeys(f"{case}\n" for case in result.shortest.values())
 if arguments.write:
     SHORTEST_FILE.write_text("".join(lines))

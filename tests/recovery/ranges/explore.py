@@ -45,12 +45,14 @@ class Exploration:
     """Attributes:
     wrong: The cases whose rows differ from the oracle's without a report.
     needless: The cases that are reported although an exact copy is left.
+    false_alarms: The cases that only the final check reports, although their rows are right.
     shortest: The first case that reached each branch of the planner.
     """
 
     counts: Counter = field(default_factory=Counter)
     wrong: list = field(default_factory=list)
     needless: list = field(default_factory=list)
+    false_alarms: list = field(default_factory=list)
     shortest: dict = field(default_factory=dict)
 
 
@@ -113,6 +115,15 @@ def _check_disasters(result, operations, worlds, plains):
                 result.shortest.setdefault(branch, case)
             if not is_right and not outcome.is_reported:
                 result.wrong.append(case)
+            # The oracle does without some rows that the check rightly misses: later ones if only some databases went
+            # back, and those that an undo had returned to a database that is lost.
+            has_lost_undo = point is None and ("undelete", "") in operations
+            is_exact = is_right and (outcome.rows == plains[-1].rows or (databases <= restored and not has_lost_undo))
+            if is_exact and outcome.difference and not outcome.is_reported:
+                result.false_alarms.append(case)
+            if not is_right:
+                result.counts["wrong"] += 1
+                result.counts["wrong, and the final check notices"] += outcome.difference is not None
             if outcome.is_reported and _has_exact_copy(case, databases):
                 result.needless.append(case)
 
@@ -131,21 +142,23 @@ def _has_exact_copy(case, databases):
 
 def read_shortest():
     """Read the saved shortest histories, with the model's outcome for each."""
-    cases = []
-    for line in SHORTEST_FILE.read_text().splitlines():
-        layout, _, rest = line.partition(": ")
-        history, disaster, *lost = rest.split("; ")
-        steps = history.split(", ")
-        point = steps.index("[backup]") if "[backup]" in steps else None
-        operations = tuple(tuple(step.partition(" ")[::2]) for step in steps if step != "[backup]")
-        restored = frozenset(disaster.split(" ", 1)[1].split(" and ")) - {"nothing"}
-        lost_file = lost[0].removeprefix("lose ") if lost else ""
-        worlds = [World(layout)]
-        for value, (operation, key) in enumerate(operations, start=1):
-            worlds.append(worlds[-1].after(operation, key, value))
-        outcome = _reconcile(_restore(worlds[-1], None if point is None else worlds[point], restored), point, lost_file)
-        cases.append(Case(layout, operations, point, restored, lost_file, outcome))
-    return cases
+    return [parse_case(line) for line in SHORTEST_FILE.read_text().splitlines()]
+
+
+def parse_case(line):
+    """Return the case that is printed as this line."""
+    layout, _, rest = line.partition(": ")
+    history, disaster, *lost = rest.split("; ")
+    steps = history.split(", ")
+    point = steps.index("[backup]") if "[backup]" in steps else None
+    operations = tuple(tuple(step.partition(" ")[::2]) for step in steps if step != "[backup]")
+    restored = frozenset(disaster.split(" ", 1)[1].split(" and ")) - {"nothing"}
+    lost_file = lost[0].removeprefix("lose ") if lost else ""
+    worlds = [World(layout)]
+    for value, (operation, key) in enumerate(operations, start=1):
+        worlds.append(worlds[-1].after(operation, key, value))
+    outcome = _reconcile(_restore(worlds[-1], None if point is None else worlds[point], restored), point, lost_file)
+    return Case(layout, operations, point, restored, lost_file, outcome)
 
 
 def _reconcile(world, point, lost_file):

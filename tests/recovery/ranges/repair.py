@@ -5,10 +5,11 @@ test_replayed_histories.py compares the model's outcomes with those on real serv
 
 from dataclasses import dataclass
 
-from tests.recovery.ranges.world import without
+from tests.recovery.ranges.world import checksum_of, without
 from tiering.lifecycle.plan import HOT_MONGO, HOT_POSTGRES, LAKE, WARM_MONGO
 from tiering.model.marks import Mark
 from tiering.model.versions import CORRECTIONS, Cause, Place, RangeHistory
+from tiering.recovery.plan.outcome import Standing, expect_rows, find_difference, find_lineage
 from tiering.recovery.plan.range_facts import Doubt, RangeFacts, RangePlan, Rescue, Step
 from tiering.recovery.plan.ranges import plan_range
 from tiering.recovery.reconcile.history import OutsideHistory
@@ -16,11 +17,12 @@ from tiering.recovery.reconcile.history import OutsideHistory
 
 @dataclass(frozen=True)
 class Outcome:
-    """The rows that a query returns afterwards, and whether the command exits with 3."""
+    """The rows that a query returns, whether the planner reports the range, and what the final check finds."""
 
     rows: dict
     is_reported: bool
     plan: RangePlan
+    difference: tuple | None
 
     @property
     def branches(self):
@@ -60,7 +62,19 @@ class Repair:
                 removed = self.world.warm.corrections.get(version.move_id)
                 self.is_reported |= removed is None
                 self.hot = without(removed or {}, moved_rows) | self.hot
-        return Outcome(without(moved_rows | self.hot, self.world.erased), self.is_reported, plan)
+        rows = moved_rows | self.hot
+        return Outcome(without(rows, self.world.erased), self.is_reported, plan, self._check(rows))
+
+    def _check(self, rows):
+        world = self.world
+        positions = self.positions
+        is_warm_behind = positions.warm_mark is not None
+        marks = (positions.seen_below, positions.hot_mark)
+        standing = Standing(*marks, positions.is_rebuilding, is_warm_behind, has_later_erasure=bool(world.erased))
+        lineage = find_lineage(world.ledger.versions, self.history.versions, standing)
+        warm_count = 0 if world.is_table else len(world.warm.rows)
+        expected = expect_rows(lineage, self.history.versions, standing, len(world.hot.rows), warm_count)
+        return find_difference(expected, len(rows), checksum_of(rows))
 
     def _facts(self):
         world = self.world
@@ -78,7 +92,7 @@ class Repair:
         )
         leader = outside.leading_store(list(databases), is_ledger_new=self.is_ledger_new)
         self.positions = outside.positions(hot_name, None if world.is_table else WARM_MONGO, leader)
-        history = RangeHistory(
+        self.history = history = RangeHistory(
             [*(version for store in stores.values() for version in store.versions), *ledger.versions]
         )
         move_ids = {version.key: version.move_id for version in history.versions[::-1]}

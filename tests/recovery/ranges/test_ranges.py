@@ -7,6 +7,8 @@ from tests.recovery.ranges.oracle import Plain, is_allowed
 from tests.recovery.ranges.world import LAYOUTS
 
 LENGTH = 4
+ERASED_WHILE_HOT = "documents: cold, sweep, [backup], reopen b, erase b; restore lake and ledger and warm"
+"""The check runs before erasures are applied again, and no version records this one. So it reports a row too many."""
 
 
 @pytest.fixture(scope="module", params=LAYOUTS)
@@ -22,6 +24,10 @@ def test_every_answer_is_the_plain_tables_or_is_reported(exploration):
 
 def test_nothing_is_reported_while_an_exact_copy_is_left(exploration):
     assert [str(case) for case in exploration.needless[:5]] == []
+
+
+def test_the_final_check_accepts_the_right_answers(exploration):
+    assert {str(case) for case in exploration.false_alarms} <= {ERASED_WHILE_HOT}
 
 
 def test_every_branch_has_a_history_that_is_replayed_on_real_servers(exploration):

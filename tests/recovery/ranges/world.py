@@ -54,6 +54,10 @@ def without(rows, keys):
     return {key: value for key, value in rows.items() if key not in keys}
 
 
+def checksum_of(rows):
+    return f"model/{sorted(rows.items())}"
+
+
 class World:
     """The stores. An operation changes a copy of them, and returns False if the product would refuse it or do nothing.
 
@@ -104,13 +108,14 @@ class World:
             self.lake.saved = self.lake.saved | {key: rows}
         elif place is Place.WARM:
             self.warm.rows = rows
-        if attributes.pop("gives_back", False) and self.layout != "one database":
+        if attributes.pop("gives_back", False) and (self.layout != "one database" or cause is Cause.UNDO_DELETE):
             attributes["hot_mark"] = self.ledger.mark + (cause is Cause.UNDO_DELETE)
         if self.place is Place.COLD and key != self.head.key:
             self.ledger.trash |= {self.head.key}
         parent = self.head.token if self.head else ""
         version = Version(f"v{number}", parent, "events", BEGIN, END, cause, place, key, **attributes)
-        self.ledger.versions += (replace(version, row_count=len(rows), mark_number=self.ledger.mark, number=number),)
+        version = replace(version, row_count=len(rows), checksum=checksum_of(rows) if place is Place.COLD else "")
+        self.ledger.versions += (replace(version, mark_number=self.ledger.mark, number=number),)
         self._advance()
 
     def _move(self, cause, place, rows, keys=(), **attributes):

@@ -6,7 +6,7 @@ from datetime import timedelta
 from tests.support.builders import NOW, unit
 from tests.support.move_details import move_details
 from tiering.model import Tier
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import MoveKind, UnitRecord
 from tiering.stores.ledger.takeover import insert_move
 from tiering.stores.ledger.units import Ledger
 
@@ -30,7 +30,7 @@ class SmallLedger(Ledger):
         return record
 
     def add_move(self, state="COMMITTED", transition="merge", unit=UNIT, **details):
-        move = self.database.call(insert_move, unit, transition, state, "", move_details(**details))
+        move = self.database.call(insert_move, unit, MoveKind(transition), state, "", move_details(**details))
         return self.reread(move)
 
     def reread(self, move):

@@ -1,26 +1,16 @@
 """The records of a move read and write the JSON keys that the releases have stored."""
 
-import pytest
-
-from tests.support.builders import unit
 from tests.support.move_details import RECORD_BY_ATTRIBUTE
-from tiering.model import State, Transition
 from tiering.stores.ledger.move_details import DetailsRecord, DocumentDetails, LakeFileDetails, MoveDetails
-from tiering.stores.ledger.records import MoveKind, MoveRecord
 
 RELEASED_KEYS = """
 accepted before checked chunks_stamp class_before copied_at_check copied_bytes delete etag expired_at field_id_max
 fingerprint given_back has_validation hot_mark_number ids is_batched is_discard is_oversized is_unequal keep_until
-kept_fingerprint key late mark outdated_at overdue_at partition partition_definition partition_objects print
+kept_fingerprint key late mark outdated_at overdue_at partition partition_definition print
 quarantined_at reopened_count replaced reserved_bytes restored_count row_bytes_max rows rows_stamp selected sha256
 skipped_count sources stage stamp storage_class suppressed_triggers table_identity tier time_format time_zone undone
 unsettled untyped unusual update_digest updated_field_ids written_columns
 """.split()  # noqa: SIM905
-
-
-def stored_move(transition, target="", **stored):
-    fields = (Transition(transition), State.COMMITTED, "", target, MoveDetails.from_json(stored))
-    return MoveRecord(1, unit(), *fields, 0, 0, 0, 0, {}, "", "", 0)
 
 
 def test_each_released_key_belongs_to_exactly_one_record():
@@ -33,20 +23,3 @@ def test_combined_records_store_only_the_attributes_that_were_set():
     details = LakeFileDetails(object_key="a.parquet") | DocumentDetails(has_unretired_source=None)
     details |= MoveDetails(is_checked=False)
     assert details.to_json() == {"key": "a.parquet", "unsettled": None, "checked": False}
-
-
-@pytest.mark.parametrize(
-    ("move", "kind"),
-    [
-        (stored_move("hot-to-warm", "warm.bars_p2024"), MoveKind.HOT_TO_WARM),
-        (stored_move("hot-to-warm", "s3://lake/bars/a.parquet"), MoveKind.HOT_TO_COLD),
-        (stored_move("warm-to-cold", "s3://lake/bars/a.parquet"), MoveKind.WARM_TO_COLD),
-        (stored_move("delete", delete=7, selected=0, tier="warm"), MoveKind.DELETE),
-        (stored_move("delete", delete=7, selected=1, tier="warm", updated_field_ids=[3]), MoveKind.UPDATE),
-        (stored_move("delete", delete=7, tier="warm"), MoveKind.CONVERT),
-        (stored_move("untier"), MoveKind.UNTIER),
-    ],
-    ids=lambda value: value.name if isinstance(value, MoveKind) else "",
-)
-def test_the_kind_of_a_move_is_derived_from_its_stored_values(move, kind):
-    assert move.kind is kind

@@ -33,7 +33,6 @@ from tests.support.servers.azurite import ACCOUNT, run_azurite
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
 from tiering.embedded.certificates import make_certificate
-from tiering.query import hash_object
 from tiering.stores.objects.azure import BLOCK_BYTES, open_container
 from tiering.stores.objects.probe import probe_bucket
 from tiering.stores.ports import Bucket
@@ -94,7 +93,7 @@ class TestContract(ObjectStoreContract):
 def test_it_is_a_bucket_that_passes_the_probe_and_logs_no_requests(store, caplog):
     caplog.set_level(logging.INFO)
     assert isinstance(store, Bucket)
-    probe_bucket(store, hash_object)
+    probe_bucket(store)
     assert caplog.records == []
 
 
@@ -238,7 +237,7 @@ def test_a_token_for_one_container_is_enough_and_is_never_shown(azurite, store, 
 
     writer, _ = open_with("rcwdl")
     writer.ensure_bucket()
-    probe_bucket(writer, hash_object)
+    probe_bucket(writer)
     put(writer, "x", large)
     for limited, signature in (open_with("rl"), open_with("rcwdl", "http://127.0.0.1:1")):
         with pytest.raises((errors.AccessDenied, errors.StoreUnavailable)) as caught:

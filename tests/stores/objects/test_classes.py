@@ -17,9 +17,10 @@ from pydantic import SecretStr
 
 from tests.stores.objects.buckets import made, on_seaweed, write
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
+from tests.support.servers import s3_providers
+from tests.support.servers.http_proxy import http_proxy
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
-from tiering.query import hash_object
 from tiering.settings import Settings
 from tiering.stores.objects.classes import COPIED_FROM
 from tiering.stores.objects.probe import probe_bucket
@@ -465,5 +466,11 @@ def test_copies_keep_an_event_hold(moto: Moto, unit: str) -> None:
 
 
 def test_the_probe_reads_again_after_a_404(versioned_bucket: S3Objects) -> None:
-    first_keys = iter(["not yet visible"])
-    probe_bucket(versioned_bucket, lambda bucket, key: hash_object(bucket, next(first_keys, key)))
+    answers = iter([s3_providers.error(404, "NoSuchKey")])
+
+    def answer(request):
+        return next(answers, None) if "bytes=1-" in str(request) else None
+
+    with http_proxy(versioned_bucket.endpoint_url, answer) as url:
+        probe_bucket(dataclasses.replace(versioned_bucket, endpoint_url=url))
+    assert next(answers, None) is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import os
@@ -25,10 +26,13 @@ from tests.stores.objects.tutorial import Tutorial
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.s3_providers import error, forward_signed
 from tiering import errors
+from tiering.context import load_policies
 from tiering.model.buckets import S3Endpoint, normalize_location, parse_endpoint, split_location
 from tiering.query.stores import duck
 from tiering.settings import RegionSettings
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.objects.dialects import parse_retry_after
+from tiering.stores.opening import open_stores
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -234,8 +238,10 @@ def test_one_statement_outlives_its_credentials(settings, expiring_url):
     pq.write_table(pa.table({"n": range(count)}), file, row_group_size=10_000)
     put(bucket, "rows.parquet", file.getvalue())
     files = [bucket.location("rows.parquet"), bucket.location("gone.parquet")]
-    with duck.duckdb_connection(None) as engine:
-        duck.connect_to_files(engine, replace(bucket, endpoint_url=expiring_url, **chain_keys()), files)
+    sha256 = hashlib.sha256(file.getvalue()).hexdigest()
+    with open_stores(settings, load_policies(settings.policies)) as stores, duck.duckdb_connection() as engine:
+        expiring = replace(stores, objects=replace(bucket, endpoint_url=expiring_url, **chain_keys()))
+        duck.add_lake_files(engine, expiring, [LiveObject("rows", None, url, file.tell(), sha256) for url in files])
         duck.allow_files(engine, files)
         duck.lock_down(engine)
         statement = "SELECT sum(n) FROM read_parquet($1)"

@@ -277,18 +277,14 @@ def test_wrong_credentials_are_rejected_and_not_leaked(bucket: S3Objects) -> Non
 
 @pytest.mark.slow
 def test_default_credential_chain_is_used_without_keys(bucket: S3Objects) -> None:
-    """For botocore and DuckDB. Runs in a subprocess, because credentials are cached for the life of a process."""
+    """Runs in a subprocess, because credentials are cached for the life of a process."""
     key = f"{uuid.uuid4().hex}.txt"
     put(bucket, key, b"read with the machine's keys")
     program = f"""
 from pydantic import SecretStr
-from tiering.query.stores.duck import duckdb_connection
 from tiering.stores.objects.s3 import S3Objects
 objects = S3Objects({bucket.endpoint_url!r}, {bucket.bucket!r}, SecretStr(""), SecretStr(""))
 print(objects.open({key!r}).read().decode())
-with duckdb_connection(objects) as connection:
-    print(connection.execute("SELECT content FROM read_text('{bucket.location(key)}')").fetchall()[0][0])
-    print("bar", connection.execute("SELECT current_setting('enable_progress_bar')").fetchall()[0][0])
 """
     keys = bucket.credentials()
     given = {"AWS_ACCESS_KEY_ID": keys.access_key, "AWS_SECRET_ACCESS_KEY": keys.secret_key}
@@ -296,7 +292,7 @@ with duckdb_connection(objects) as connection:
     result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
     )
-    assert result.stdout == 2 * "read with the machine's keys\n" + "bar False\n"
+    assert result.stdout == "read with the machine's keys\n"
 
 
 @pytest.mark.slow

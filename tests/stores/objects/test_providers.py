@@ -16,18 +16,18 @@ from pydantic import SecretStr
 from tests.stores.objects.buckets import made, on_seaweed
 from tests.stores.objects.contract_objects import fetched, put
 from tests.stores.objects.tutorial import LAKE_BACKUPS, Tutorial, under
-from tests.support.iceberg_reader import require_extension_wheels
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.s3_providers import DOMAINS, error, forward_signed, stand_in
 from tests.support.wait import run_program
 from tiering import errors
+from tiering.context import load_policies
 from tiering.query.stores import duck
-from tiering.query.stores.bucket_files import BucketFiles
-from tiering.query.stores.duck import hash_object
 from tiering.regions.stores.witness import PlainRecords
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.objects.backups import require_backup_capability
 from tiering.stores.objects.client import TEMPORARY
 from tiering.stores.objects.probe import probe_bucket
+from tiering.stores.opening import open_stores
 from tiering.stores.owner.holders import BucketClaims
 from tiering.stores.owner.plan import LAKE, DatabaseIdentity, OwnerClaim
 
@@ -46,7 +46,7 @@ def location(plain_bucket):
 def test_objects_are_written_once_listed_and_deleted(name, settings, location, monkeypatch):
     with stand_in(name, settings, monkeypatch) as url:
         store = replace(location, endpoint_url=url)
-        probe_bucket(store, hash_object)
+        probe_bucket(store)
         for key, writer in {"parts": replace(store, whole_bytes_max=0), "whole": store}.items():
             put(writer, key, b"first")
             with pytest.raises(errors.AlreadyExists):
@@ -95,7 +95,7 @@ def test_no_row_moves_to_a_store_that_was_never_probed_and_refuses_writes(fresh_
     site.ok("install")
     with stand_in("b2", fresh_settings, monkeypatch) as url:
         site.configure(s3_url=url.partition("?")[0])
-        result = site.tiering("run", "warm-to-cold")
+        result = site.tiering("run", "to-cold")
     assert (result.code, site.table()) == (1, site.rows)
     assert "501" in result.err + result.out
 
@@ -115,7 +115,7 @@ def test_no_row_moves_to_a_store_that_install_has_not_accepted(fresh_settings, l
         assert bool(site.tiering("install").code) == is_new_bucket
         is_down = False
         with site.entered():  # in a new process, because this one skips a lake that was just unreachable
-            result = run_program([sys.executable, "-m", "tiering.cli", "run", "warm-to-cold"], tmp_path, os.environ)
+            result = run_program([sys.executable, "-m", "tiering.cli", "run", "to-cold"], tmp_path, os.environ)
         assert (result.returncode, site.table()) == (1, site.rows)
         assert "create-only writes do not work" in " ".join(result.stderr.split())
         site.configure(s3_url=f"{url}?create_only=none")
@@ -140,31 +140,29 @@ def test_the_probe_finds_what_versioning_breaks_at_oss_and_at_google(settings, m
         ("consistent listings", "list-type=2", Answer(200, b"<ListBucketResult></ListBucketResult>")),
         ("deletes", "?delete", Answer(200, b"<DeleteResult/>")),
         ("uploads", "x-amz-checksum-sha256", error(400, "InvalidArgument", "Unsupported header")),
-        ("reads through DuckDB", "duckdb", error(403, "AccessDenied")),
+        ("reads of a range", "bytes=1-", Answer(200, b"the whole object " * 9)),
     ],
 )
 def test_probe_names_the_missing_capability(location, capability, word, answer):
-    if word == "duckdb":  # without httpfs, DuckDB sends no requests of its own
-        require_extension_wheels()
     with (
         http_proxy(location.endpoint_url, lambda request: answer if word in str(request) else None) as url,
         pytest.raises(errors.Unsupported, match=f"{capability} do not work"),
     ):
-        probe_bucket(replace(location, endpoint_url=url), hash_object)
+        probe_bucket(replace(location, endpoint_url=url))
     assert list(location.versions()) == [], "no backup or mirror sees a leftover"
     assert len(list(location.list(TEMPORARY))) == (capability == "deletes")
 
 
-@pytest.fixture(params=["httpfs", "own client"])
-def read_error(request):
-    """Return a function that gives the error of a query, for each of the two ways in which DuckDB reads a bucket."""
+@pytest.fixture
+def read_error(settings):
+    """Return a function that gives the error of a query."""
 
     def read(store, key):
-        with duck.duckdb_connection(store if request.param == "httpfs" else None) as engine:
-            if request.param == "own client":
-                engine.register_filesystem(BucketFiles(store))
+        file = LiveObject("orders", None, store.location(key), 1000, "")
+        with open_stores(settings, load_policies(settings.policies)) as stores, duck.duckdb_connection() as engine:
+            duck.add_lake_files(engine, replace(stores, objects=store), [file])
             with pytest.raises(errors.TieringError) as caught, duck.map_stream_errors("read", "orders"):
-                duck.run_select(engine, f"FROM read_parquet('{store.location(key)}')").to_arrow_table()
+                duck.run_select(engine, f"FROM read_parquet('{file.location}')").to_arrow_table()
         assert "Traceback" not in str(caught.value)
         assert store.secret_key.get_secret_value() not in str(caught.value)
         return caught.value
@@ -180,7 +178,6 @@ def test_a_query_with_a_wrong_key_is_not_worth_a_retry(location, read_error, fie
     assert "TIERING_S3_SECRET_KEY" in failure.hint or "accepts your credentials" in failure.hint
 
 
-@pytest.mark.parametrize("read_error", ["own client"], indirect=True)  # httpfs never gets a renewable key
 def test_a_query_with_an_expired_key_says_how_to_renew_it(location, read_error):
     put(location, "orders.parquet", b"rows" * 10)
     refusal = error(400, "ExpiredToken")

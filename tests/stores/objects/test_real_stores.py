@@ -27,7 +27,6 @@ from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.model.backup import StoreName
-from tiering.query.stores.duck import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.client import TEMPORARY
 from tiering.stores.objects.s3 import S3Objects
@@ -148,9 +147,9 @@ def test_minio_behind_tls_with_a_private_ca_under_a_prefix(minio, monkeypatch):
     with pytest.raises(errors.StoreUnavailable, match="ca_file="):
         without_option.require_bucket()
     with pytest.raises(errors.StoreUnavailable, match="SSL"):
-        hash_object(without_option, "teams/data2/report")
+        without_option.digest("teams/data2/report")
     monkeypatch.setenv("AWS_CA_BUNDLE", minio.endpoint.ca_file)
-    assert hash_object(without_option, "teams/data2/report") == minio.digest("teams/data2/report")
+    assert without_option.digest("teams/data2/report") == minio.digest("teams/data2/report")
 
 
 def test_garage_is_refused_and_then_holds_the_lake_as_the_hints_say(garage):

@@ -8,6 +8,7 @@ from tests.support.setups.installation import Installation
 
 ROWS = 250
 HOT_ROWS = 190
+NEWEST_ROW = datetime(2024, 1, 1, tzinfo=UTC) + timedelta(days=ROWS - 1)
 LAKE_BACKUPS = "backup_strategy:\n  lake: {full: every 1h, retention: 30d}\n"
 _SUMMARY = "SELECT count(*), sum(id)::bigint, max(path) FROM page_views"
 
@@ -33,7 +34,7 @@ class Tutorial(Installation):
             (directory.name, ROWS - 1),
         )
         self.rows, self.summary = self.table(), list(self.sql(_SUMMARY)[0])
-        self.ok("init", "page_views", "--after", "6mo")
+        self.ok("init", "page_views", "--older-than", "6mo")
         (directory / "deployments" / "policies.yaml").write_text((directory / "policies.yaml").read_text() + sections)
 
     def configure(self, **settings):
@@ -56,13 +57,13 @@ class Tutorial(Installation):
 
     def tier(self):
         self.ok("install")
-        self.ok("run", "warm-to-cold")
+        self.ok("run", "to-cold", "--at", NEWEST_ROW)
         assert len(self.table()) == HOT_ROWS
         self.verify()
 
     def verify(self):
         assert self.ok("query", _SUMMARY, "--json").json["rows"] == [self.summary]
-        self.ok("fsck", "--deep")
+        self.ok("fsck", "--deep", "--at", NEWEST_ROW)
 
     def leave(self):
         self.ok("untier", "page_views")

@@ -4,6 +4,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 
@@ -32,7 +33,7 @@ datasets:
 """
 """438 of the 1,000 rows go cold."""
 
-MOVE = ("run", "warm-to-cold")
+MOVE = ("run", "to-cold", "--at", "2024-12-13T00:00Z")
 ALL_ROWS = "SELECT id, path FROM page_views ORDER BY id"
 slow = pytest.mark.slow
 
@@ -291,6 +292,31 @@ def test_a_new_database_takes_over_the_lake_of_a_lost_one(production, has_claims
 
     new.assert_whole(range(1, 439))
     assert new.sql("SELECT installation_id FROM tiering.installation") == [(installation_id,)]
+
+
+@slow
+def test_a_damaged_footer_gives_a_new_database_neither_its_id_nor_its_rows(production):
+    [(installation_id,)] = production.sql("SELECT installation_id::text FROM tiering.installation")
+    forget_claims(production)
+    s3 = production.s3()
+    file = {"Bucket": production.setting("lake_bucket"), "Key": production.lake_keys()[-1]}
+    intact = s3.get_object(**file)["Body"].read()
+    other_id = f"{int(installation_id[0], 16) ^ 1:x}{installation_id[1:]}"
+    time.sleep(1)  # so that the damaged file is the newest by S3's clock
+    s3.put_object(**file, Body=intact.replace(installation_id.encode(), other_id.encode()))
+    new = production.other_database("new", is_copy=False)
+    new.sql(TABLE + "; TRUNCATE page_views", ("",))
+
+    new.take_over()
+    new.ok("install")
+    assert new.sql("SELECT installation_id::text FROM tiering.installation") == [(installation_id,)]
+    reconciled = new.tiering("reconcile")
+    assert "written by installation" not in reconciled.err
+    assert reconciled.code, "the damaged file's rows are missing"
+
+    s3.put_object(**file, Body=intact)
+    new.ok("reconcile")
+    new.assert_whole(range(1, 439))
 
 
 @slow

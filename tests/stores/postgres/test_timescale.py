@@ -28,6 +28,7 @@ from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch,
 from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.timescale import TimescaleWarm, choose_backend
+from tiering.upgrade.steps.s2_frozen_chunks import unfreeze_chunks
 
 pytestmark = pytest.mark.slow
 
@@ -457,7 +458,7 @@ def test_a_compressed_chunk_can_be_dumped_but_not_dropped(connection: Connection
     if is_of_earlier_release:
         execute(connection, "DROP FUNCTION IF EXISTS warm.keep_chunk")
         execute(connection, "SELECT _timescaledb_functions.freeze_chunk(%s)", (record.location,))
-        install(connection)
+        unfreeze_chunks(connection, "market_bars")
     tables = "SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relnamespace::regnamespace::text = ANY(%s)"
     for (table,) in fetch(connection, tables, (["warm", "_timescaledb_internal"],)):
         connection.cursor().copy_expert(f"COPY {table} TO STDOUT", io.BytesIO())  # as pg_dump does

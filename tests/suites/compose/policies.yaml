@@ -33,6 +33,7 @@ datasets:
   notes:
     class: market_data
     hot: mongodb
+    late: accept
     warm: mongodb
     time_column: ts
     key: [ts, _id]

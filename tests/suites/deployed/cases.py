@@ -13,7 +13,7 @@ from tests.deployments.projects import PROJECT
 from tests.suites.deployed.sources import Collection, Files, Table
 
 HOT_AT = datetime(2024, 12, 15, 12, tzinfo=UTC)
-"""The newest row, from which ages count."""
+"""The time of the newest row, and of the moves."""
 
 WARM_AT = datetime(2024, 9, 15, 12, tzinfo=UTC)
 COLD_TIMES = (datetime(2022, 1, 30, tzinfo=UTC), datetime(2022, 1, 31, tzinfo=UTC), datetime(2022, 2, 1, tzinfo=UTC))
@@ -83,7 +83,8 @@ datasets:
   orders: {class: shop, table: public.orders, time_column: created_at, time_zone: UTC, key: [id], unit: 1mo}
   order_items: {parent: orders, table: public.order_items, key: [id]}
   clicks:
-    {class: shop, collection: userClicks, time_column: createdAt, key: [_id], unit: 1d, overrides: {compression: never}}
+    {class: shop, collection: userClicks, time_column: createdAt, key: [_id], unit: 1d, late: accept,
+     overrides: {compression: never}}
 """
 SHOP_TABLES = f"""{FAMILY_TABLES}
 CREATE TABLE ordinary (id bigint PRIMARY KEY, ts timestamptz NOT NULL);
@@ -194,7 +195,6 @@ CASES = {
 
 IDLE_CASE = Case(
     """\
-defaults: 0.9
 shop: {warm_to_cold: 3mo, retention: 1y}
 datasets:
   orders: {class: shop, table: public.orders, time_column: created_at, time_zone: UTC, key: [id], unit: 1mo}

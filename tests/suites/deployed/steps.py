@@ -9,7 +9,7 @@ from functools import partial
 from dotenv import set_key
 
 from tests.suites.deployed.cases import COLD_TIMES, HOT_AT, WARM_AT
-from tests.suites.deployed.sources import Collection, Files, Table
+from tests.suites.deployed.sources import Collection, Files
 from tests.support.servers.prefect_server import as_client
 from tests.support.setups.flow_runs import phrase_of, read_form, submit_form
 from tests.support.setups.rented_postgres import run_sql
@@ -20,53 +20,40 @@ from tiering.model.backup import BackupState, StoreName
 from tiering.recovery import evidence
 
 COLD_AT = COLD_TIMES[0]
+RUN_AT = HOT_AT.isoformat()
 
 
 def hot_to_warm(project, name):
-    project.run_deployment(name)
+    project.run_deployment(name, at=RUN_AT)
     for at in (WARM_AT, *COLD_TIMES):
         assert project.datasets_in("unit", at, "tier = 'warm'") == project.row_datasets
     assert not project.datasets_in("unit", HOT_AT)
 
 
 def compress(project, name):
-    project.run_deployment(name)
+    project.run_deployment(name, at=RUN_AT)
     expected = {dataset.name for dataset in project.policies.datasets if dataset.policy.compression}
     assert project.datasets_in("unit", WARM_AT, "is_compressed") == expected
 
 
 def warm_to_cold(project, name):
     """Late rows then follow their unit into the lake, by the deployment that takes rows out of the hot tier."""
-    project.run_deployment(name)
+    project.run_deployment(name, at=RUN_AT)
     for at in COLD_TIMES:
         assert project.datasets_in("unit", at, "tier = 'cold' AND generation = 1") == project.row_datasets
     project.write(COLD_AT, project.row_datasets)
     to_warm = name.replace("warm-to-cold", "hot-to-warm")
-    project.run_deployment(to_warm if to_warm in project.deployments() else name)
+    project.run_deployment(to_warm if to_warm in project.deployments() else name, at=RUN_AT)
     assert project.datasets_in("unit", COLD_AT, "tier = 'cold' AND generation = 2") == project.row_datasets
 
 
 def expire(project, name):
-    project.run_deployment(name)
+    project.run_deployment(name, at=RUN_AT)
     expired_at = project.case.expired_at
     assert project.datasets_in("unit", expired_at, "tier = 'expired'") == {
         source.name for source in project.case.sources
     }
     project.sql("DELETE FROM twin WHERE at = %s AND dataset = ANY(%s)", (expired_at, list(project.row_datasets)))
-
-
-def update(project, name):
-    """The deployment is a dry run unless that is turned off. Then each row is incremented once, in every tier."""
-    tables = {source.name for source in project.case.sources if isinstance(source, Table)}
-    for dataset in project.policies.datasets:
-        if dataset.name not in tables or dataset.parent or dataset.append_only:
-            continue
-        project.sql(f"ALTER TABLE {dataset.hot_table} ADD counter int DEFAULT 1")
-        statement = {"dataset": dataset.name, "assignments": ["counter = counter + 1"], "where": "true"}
-        for options, expected in (({}, 1), ({"dry_run": False}, 2)):
-            project.run_deployment(name, **statement, **options)
-            counters = project.ok("query", f"SELECT DISTINCT counter FROM {dataset.name}", "--json").json["rows"]
-            assert counters == [[expected]]
 
 
 def compact(project, name):
@@ -78,7 +65,7 @@ def compact(project, name):
 
 
 def archive(project, name):
-    project.run_deployment(name)
+    project.run_deployment(name, at=RUN_AT)
     expected = {dataset.name for dataset in project.policies.datasets if dataset.storage}
     assert project.datasets_in("unit", COLD_AT, "storage_class = 'STANDARD_IA'") >= expected & project.row_datasets
     for source in project.case.sources:
@@ -222,7 +209,6 @@ STEPS = {
     "compress": compress,
     "warm-to-cold": warm_to_cold,
     "expire": expire,
-    "update": update,
     "compact": compact,
     "scrub": repair_lake,
     "reconcile": repair_lake,

@@ -56,7 +56,7 @@ disaster_recovery:
 WITH_ALL_SERVERS = (
     POLICY.replace("schedules: {", "schedules: {backup/mongodb-full: off, backup/redis-full: off, placement/all: off, ")
     .replace("backup_strategy:\n", """\
-  events: {class: telemetry, hot: mongodb, warm: mongodb, time_column: at, key: [at, _id], unit: 1d}
+  events: {class: telemetry, late: accept, hot: mongodb, warm: mongodb, time_column: at, key: [at, _id], unit: 1d}
 backup_strategy:
   mongodb: {full: daily 03:00 UTC, log: continuous, retention: {full: 30d, log: 7d}}
   redis: {full: daily 04:00 UTC, retention: 7d}

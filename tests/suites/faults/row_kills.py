@@ -27,6 +27,7 @@ from tests.suites.history.shared_world import SharedServerEnvironment
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY, POLICY, TABLES, OrdersInstallation, write_suite
+from tiering.cli.lifecycle.transitions import shown_name
 
 COMPARED = {
     "orders": "number, customer, buyer, total, doubled, created_at::text",
@@ -129,7 +130,9 @@ class Campaign:
         for transition in ("hot-to-warm", "merge", "warm-to-cold", "merge"):
             if transition == "merge":
                 self.add_late_row(name)
-            if not self.complete(transition, tables, ("run", transition, "--dataset", name), may_give_up=True):
+            if not self.complete(
+                transition, tables, ("run", shown_name(transition), "--dataset", name), may_give_up=True
+            ):
                 break
         self.complete("untier", tables, ("untier", name))
         with self.may_write:

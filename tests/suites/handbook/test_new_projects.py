@@ -131,7 +131,7 @@ def test_up_saves_an_exported_url_so_that_a_new_terminal_finds_the_moved_rows():
         assert new_terminal.run("tiering query 'SELECT count(*) FROM orders' --json").json["rows"] == [[2904]]
 
 
-def test_a_running_installation_starts_to_archive_when_the_policy_allows_it_and_names_what_needs_a_restart():
+def test_up_starts_to_archive_and_names_what_needs_a_restart():
     page = "../handbook/production"
     with open_shop() as shop:
         shop.create_tables()
@@ -142,14 +142,11 @@ def test_a_running_installation_starts_to_archive_when_the_policy_allows_it_and_
         shop.shell.run("tiering init orders --older-than 6mo --backups")
         shop.shell.follow(page, "2. Grant the privileges", fill={"db.example.com": f"127.0.0.1:{shop.port}"})
         shop.shell.run("tiering install")
-        automatic = shop.policy.read_text()
-        shop.policy.write_text(f"{automatic}\nautomatic_setup: false\n")
-        assert "run `tiering stream postgresql`" in shop.shell.run("tiering up").err
         archiving = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'tiering' AND active"
         beating = "SELECT 1 FROM pg_tables WHERE tablename = 'heartbeat'"
         assert (shop.sql(archiving), shop.sql(beating)) == ([], [])
 
-        shop.policy.write_text(automatic)
+        shop.shell.run("tiering up")
         wait_until(lambda: shop.sql(archiving) and shop.sql(beating), "the archiver and the heartbeat")
         assert "not started" not in shop.shell.run("tiering up").err
         env_file.write_text(f"{env_file.read_text()}\nTIERING_GATEWAY_LISTEN=127.0.0.1:{choose_port({shop.port})}\n")

@@ -142,7 +142,11 @@ def add_a_table(shop):
 
 @follows("../handbook/migrations")
 def migrate(shop):
-    shop.follow("../handbook/migrations", "Add or rename a column", "Change the values of a column")
+    shop.follow("../handbook/migrations", "Add or rename a column")
+    heading = "Change the values of a column"
+    shop.shell.follow("../handbook/migrations", heading, only=slice(2))
+    shop.shell.follow("../handbook/migrations", heading, only=slice(2, 3), codes={"tiering query": 1})
+    shop.shell.follow("../handbook/migrations", heading, only=slice(3, None))
     shop.sql("ALTER TABLE plain.orders ADD currency text DEFAULT 'EUR'; UPDATE plain.orders SET total = total * 100")
 
 

@@ -19,7 +19,7 @@ CHANGING_COMMANDS = frozenset(
     {
         *("delete", "update", "discard", "erase", "convert", "undo", "untier", "release", "repair", "load"),
         *("conflicts", "recover", "rebuild", "take-over", "failover", "failback", "uninstall"),
-        *("backups accept-loss", "gateway recall", "gateway rebuild", "recover-compose", "compose"),
+        *("backups accept-loss", "gateway recall", "gateway rebuild", "recover-compose"),
         *("adopt restore", "adopt rederive", "adopt switch", "adopt back"),
     }
 )

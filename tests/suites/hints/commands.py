@@ -48,7 +48,6 @@ _NEEDS = {
     ("withheld", "assignments"): ("where",),
     ("recover", ""): ("to", "finish"),
     ("recover", "to"): ("into",),
-    ("compose", ""): ("to", "abandon", "finish"),
     ("recover-compose", ""): ("to", "abandon", "finish"),
     ("erase", ""): ("users", "users_file"),
     ("erase", "users"): ("reason", "dry_run", "verify"),

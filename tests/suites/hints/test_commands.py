@@ -18,7 +18,9 @@ def problems_in(texts):
 
 
 def test_every_command_parses(texts):
-    assert problems_in(texts) == [], (
+    history = ("CHANGELOG.md", "tiering/upgrade/steps/")  # they name commands that no longer exist
+    current = [text for text in texts if not text.file.startswith(history)]
+    assert problems_in(current) == [], (
         "write placeholders in capitals, as in `tiering release UNIT --force --reason TEXT`"
     )
 

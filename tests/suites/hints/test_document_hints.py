@@ -26,6 +26,7 @@ def assert_returns(site):
 
 
 def test_an_upsert_that_missed_its_moved_document_is_combined_with_it(site):
+    site.set_policy(("unit:", "late: accept, unit:"))
     site.fill(lambda n, at: {"at": at, "name": f"lead {n}", "calls": 3})
     site.tier()
     change = {"$inc": {"calls": 1}, "$setOnInsert": {"at": TIMES[0]}}
@@ -35,6 +36,7 @@ def test_an_upsert_that_missed_its_moved_document_is_combined_with_it(site):
 
 
 def test_ids_with_one_spelling_are_merged_by_force(site):
+    site.set_policy(("unit:", "late: accept, unit:"))
     for name in ("leads", "twin"):
         site.database.create_collection(name, collation={"locale": "en", "strength": 2})
     site.fill()

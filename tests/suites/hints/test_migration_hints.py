@@ -59,8 +59,7 @@ def test_filling_an_added_column_keeps_the_values_of_rows_that_moved_later(creat
     site.ok("install")
     site.both("INSERT INTO t VALUES (50, '2026-02-05Z', 50, 'u0', 99)")
     site.tier()
-    warning = site.ok("query", "SELECT sum(w) FROM t").err
-    follow(site, warning, "--set", DATASET="t", COLUMN="w", EXPRESSION=7)
+    follow(site, refusal_of(site, "query", "SELECT sum(w) FROM t"), "--set", EXPRESSION=7)
     site.assert_returns()
 
 

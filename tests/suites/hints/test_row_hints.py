@@ -74,9 +74,9 @@ def test_the_rows_of_a_dropped_table_are_discarded_and_come_back(create):
     site.own("DROP TABLE t CASCADE")
     site.twin("DELETE FROM t WHERE id >= 20")
     discarded = follow(site, refusal_of(site, "untier", "t"), "discard")
-    assert site.query("SELECT count(*) FROM t") == [(0,)]
+    assert site.query_remains("SELECT count(*) FROM t") == [(0,)]
     follow(site, discarded.err, "undo")
-    site.assert_same_answer("t")
+    site.assert_same_remains("t")
 
 
 def test_a_hold_is_lifted_as_the_refusal_says(create):

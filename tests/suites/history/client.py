@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.suites.history import operations as op
-from tests.suites.history.model import DUE_AFTER_DAYS, Key, require
-from tests.suites.history.world import LEAD_DAYS, read_notes
+from tests.suites.history.model import Key, require
+from tests.suites.history.world import read_notes
 from tests.support.setups.access_client import EASY
 from tests.support.setups.killed_writer import write_and_kill
 from tiering import errors
@@ -35,9 +35,8 @@ class ClientOperations:
                     self.counts[f"writes: {mode}"] += 1
                     for key, value in values.items():
                         self.model.write(key, value)
-                if mode == "archival":  # its trash is dated by the real clock, so the next sweep takes it
+                if mode == "archival":
                     self.model.may_move(keys)
-                    self.model.lake_changes += 1
                     self.model.may_hold_back = True
             require(access.flush(120), "a flush fails", access.rejected())
         return True
@@ -78,9 +77,6 @@ class ClientOperations:
             return load_settings().model_copy(update={"journal_dir": self.world.directory / journal})
 
     def _open_client(self, journal):
-        """Open a client. It has the real clock, so its policy has the ages at which archival writes are due."""
-        policy = (self.world.directory / "policies.yaml").read_text()
-        for days in (DUE_AFTER_DAYS[transition] for transition in ("hot-to-warm", "compress", "warm-to-cold")):
-            policy = policy.replace(f"{LEAD_DAYS + days}d", f"{days}d")
-        policies = parse_policies(policy, str(self.world.directory / "policies.yaml"))
+        """Open a client. It has the real clock, by which every archival write is due."""
+        policies = parse_policies(self.world.read_real_clock_policy(), str(self.world.directory / "policies.yaml"))
         return open_sync_access(self._client_settings(journal), policies=policies, budgets=EASY)

@@ -147,9 +147,10 @@ class RegionalEnvironment(HistoryEnvironment):
 
     def _approved(self, site, *words):
         """Run a command, again with the confirmation phrase if it asks for one, and return its JSON document."""
-        ran = site.tiering(*words, "--json")
-        if asked := re.search("--confirm '(.*?)'", ran.err):
-            ran = site.tiering(*words, "--approve", "the simulator", "--confirm", asked[1], "--json")
+        with self.on_real_clock():
+            ran = site.tiering(*words, "--json")
+            if asked := re.search("--confirm '(.*?)'", ran.err):
+                ran = site.tiering(*words, "--approve", "the simulator", "--confirm", asked[1], "--json")
         require(ran.code in (0, 3), f"{words[0]} fails", ran.err + ran.out)
         return ran.json
 

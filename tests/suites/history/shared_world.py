@@ -186,7 +186,8 @@ class SharedServerEnvironment(HistoryEnvironment):
 
 
 def _dump(database):
-    collections = [database[name] for name in database.list_collection_names()]
+    stored = {"type": "collection", "name": {"$ne": "system.views"}}  # a view of a read copy is made again
+    collections = [database[name] for name in database.list_collection_names(filter=stored)]
     return {one.name: (list(one.find()), list(one.list_indexes())) for one in collections}
 
 

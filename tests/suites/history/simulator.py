@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections import Counter
 from contextlib import closing, contextmanager
@@ -23,11 +24,17 @@ from tests.suites.history.regional_world import RegionalEnvironment
 from tests.suites.history.scan import MIRROR, find_copies, find_traces
 from tests.suites.history.shared_world import SharedServerEnvironment
 from tests.suites.history.staging import run_on_staging
-from tests.suites.history.world import LEAD_DAYS, UPDATED_DAY, assignment_of, clock_on, day_of, read_notes, time_of
+from tests.suites.history.world import UPDATED_DAY, assignment_of, clock_on, day_of, read_notes, time_of
 from tests.support.setups.in_place import count_exports
+from tests.support.stale_reads import query_site_as_stored
+from tiering.cli.lifecycle.transitions import shown_name
+from tiering.errors import TieringError
 
-NEWEST_DAY = 2 * LEAD_DAYS
-"""Ages count from a dataset's newest row, or from now if that is earlier. With a row on this day, it always is."""
+NEWEST_DAY = 60_000
+"""After the loss of the ledger, ages count only up to a dataset's newest row. A row on this day lifts that limit."""
+
+UNFINISHED = re.compile("stopped halfway|has not finished|a delete or an undo (is|was) changing")
+"""The sessions of a killed command can outlive it for a moment, and it then still seems to run."""
 
 BY_APPLICATION = (op.Write, op.Reopen, op.AppDelete, op.ClientWrite, op.Replay)
 
@@ -144,7 +151,7 @@ class Simulator(ClientOperations):
         if by_flow:
             answer = self._flow(MOVE_FLOWS[transition], dataset=dataset, at=clock_on(self.model.today))
         else:
-            answer = self._command("run", transition, "--dataset", dataset, *self._at())
+            answer = self._command("run", shown_name(transition), "--dataset", dataset, *self._at())
         for receipt in answer.get("receipts", ()):
             self.counts[f"units: {transition}"] += 1
             if transition == "expire" and receipt["state"] == "COMMITTED":
@@ -190,8 +197,13 @@ class Simulator(ClientOperations):
         self._command("rehydrate", dataset, *span, "--for", "2d", *self._at())
 
     def sweep(self, by_flow):
+        """Leftovers and Iceberg's snapshots are dated by the real clock, so they get a sweep of their own first."""
         held = self._held_values()
         self.model.sweeps += 1
+        change = self._kill_at
+        with self.world.on_real_clock():
+            self._command("sweep")
+        self._kill_at = change
         if by_flow:
             self._flow(sweep, at=clock_on(self.model.today))
         else:
@@ -276,7 +288,8 @@ class Simulator(ClientOperations):
     def fsck(self):
         if not self.model.is_healthy:
             return False
-        findings = self._command("fsck", "--deep", codes=(0, 3))["findings"]
+        with self.world.on_real_clock():
+            findings = self._command("fsck", "--deep", codes=(0, 3))["findings"]
         # A move that was killed after its commit leaves its source behind until the next run.
         expected = {"two_copies"} if self._was_killed else set()
         problems = [finding for finding in findings if not finding["note"] and finding["code"] not in expected]
@@ -293,7 +306,7 @@ class Simulator(ClientOperations):
         calls = []
         words = (
             "run",
-            self.world.transition_for(move.dataset, move.transition),
+            shown_name(self.world.transition_for(move.dataset, move.transition)),
             "--dataset",
             move.dataset,
             *self._at(),
@@ -467,7 +480,7 @@ class Simulator(ClientOperations):
             self.counts[f"policy edits {'refused' if is_refused else 'accepted'}"] += 1
             self._check_edited_rows(dataset, name, time_column)
             for transition in ("hot-to-warm", "warm-to-cold") if is_refused else ():
-                self.world.tiering("run", transition, "--dataset", name, *self._at())
+                self.world.tiering("run", shown_name(transition), "--dataset", name, *self._at())
         self._command("install", *self._at())
         return True
 
@@ -493,6 +506,10 @@ class Simulator(ClientOperations):
             engine = ("duckdb", "auto")[self.counts["queries checked"] % 2]
             statement = f"SELECT person, ts, note FROM {dataset} WHERE {where}"
             ran = self.world.tiering("query", statement, "--json", "--engine", engine)
+            if ran.code and self._was_killed and UNFINISHED.search(ran.err):
+                self.counts["queries refused: unfinished work"] += 1
+                self._check_stored_rows(dataset, span, statement, is_lost)
+                continue
             if ran.code:
                 require(is_lost or not self.model.is_reconciled, "a query fails", ran.err)
                 self.counts["queries refused"] += 1
@@ -504,11 +521,22 @@ class Simulator(ClientOperations):
             self.model.observe(dataset, span, rows)
             self.counts["queries checked"] += 1
 
+    def _check_stored_rows(self, dataset, days, statement, is_lost):
+        """Check the rows that a killed delete or undo has left, which queries refuse to read."""
+        try:
+            rows = query_site_as_stored(self.world.site, statement)
+        except TieringError as error:
+            require(is_lost or not self.model.is_reconciled, "the stored rows cannot be read", error)
+            return
+        self.model.lost_units -= {(dataset, day) for day in days}
+        self.model.observe(dataset, days, [read_notes(note)[0] for _, _, note in rows])
+
     def _check_view(self, days, where, is_lost):
         try:
             rows = self.world.read_view(where)
         except psycopg2.Error as error:
-            require(is_lost or not self.model.is_reconciled, "the view fails", error)
+            is_unfinished = self._was_killed and UNFINISHED.search(str(error))
+            require(is_unfinished or is_lost or not self.model.is_reconciled, "the view fails", error)
             self.counts["views refused"] += 1
             return
         self.model.observe(op.TABLE, days, rows)

@@ -8,21 +8,28 @@ from __future__ import annotations
 import itertools
 import re
 import shlex
+from datetime import UTC, datetime, timedelta
 
 from tests.suites.history.model import Key
 from tests.suites.history.operations import TABLE
 from tests.suites.history.world import clock_on, time_of
+from tiering.cli.lifecycle.transitions import shown_name
 
 AHEAD_DAYS = 60
-"""Its sweep runs this much later, when nothing that it put in the trash is kept any longer."""
+"""Its expiry runs this far ahead of the simulated clock. Its sweep runs this far ahead of the real one, when nothing
+that it put in the trash is kept any longer, and every object that it does not know looks like a leftover.
+"""
 
 COMMAND_LINES = {
     "install": "install --at {at}",
-    **{name: f"run {name} --dataset {{dataset}} --at {{at}}" for name in ("hot-to-warm", "merge", "warm-to-cold")},
+    **{
+        name: f"run {shown_name(name)} --dataset {{dataset}} --at {{at}}"
+        for name in ("hot-to-warm", "merge", "warm-to-cold")
+    },
     "expire": "run expire --dataset {dataset} --at {later}",
     "compact": "compact --dataset {dataset}",
     "rehydrate": "rehydrate {dataset} --from {begin} --to {end} --for 2d --at {at}",
-    "sweep": "sweep --at {later}",
+    "sweep": "sweep --at {future}",
     "undo": "undo {unit} --at {at}",
     "delete": "delete {dataset} --where \"ts = '{begin}'\" --at {at}",
     "untier": "untier {dataset} --at {at}",
@@ -52,6 +59,7 @@ def run_on_staging(world, command, dataset, day, today):
     times = {
         "at": clock_on(today),
         "later": clock_on(today + AHEAD_DAYS),
+        "future": datetime.now(UTC) + timedelta(days=AHEAD_DAYS),
         "begin": time_of(day),
         "end": time_of(day + 1),
     }

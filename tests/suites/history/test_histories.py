@@ -61,6 +61,19 @@ def test_flows_back_up_move_expire_sweep_and_drill(check):
 
 
 @pytest.mark.slow
+def test_reads_are_refused_after_a_killed_delete_but_moves_and_an_erasure_go_on(check):
+    steps = []
+    for dataset in op.DATASETS:
+        steps += [op.Write(dataset, -7, (0, 1, 2)), op.Move(dataset, "hot-to-warm"), op.Move(dataset, "warm-to-cold")]
+        steps += [op.Write(dataset, -6, (0, 1, 2)), op.Move(dataset, "hot-to-warm")]
+        steps += [op.Kill(op.Delete(dataset, None, (0,)), 12), op.Move(dataset, "warm-to-cold")]
+    steps += [op.Erase(1), *(op.Delete(dataset, None, (0,)) for dataset in op.DATASETS)]
+    counts = check(op.History("one-database/ordinary+views", tuple(steps)))
+    assert counts["killed: delete"] == 2
+    assert counts["queries refused: unfinished work"] == 7
+
+
+@pytest.mark.slow
 def test_several_people_stay_erased_after_a_kill_and_a_restore(check):
     steps = []
     for dataset in op.DATASETS:

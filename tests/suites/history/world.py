@@ -24,21 +24,17 @@ from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
 
 DAY_0 = datetime(2020, 1, 1, tzinfo=UTC)
-LEAD_DAYS = 30_000
-"""Added to the simulated clock and to every age of the policy, so that rows are in the past and the clock is not.
-
-The real clock counts too: an erasure covers the rows dated before it, and the sweep deletes only what is older than it.
-"""
+"""The start of the simulated clock. It is in the past, because expiry does not follow a clock into the future."""
 
 EAST = "us-east-1"
 WEST = "us-west-2"
 WITNESS = "eu-west-1"
 POLICY = f"""
 user_data:
-  hot_to_warm: {LEAD_DAYS + DUE_AFTER_DAYS["hot-to-warm"]}d
-  compression: {LEAD_DAYS + DUE_AFTER_DAYS["compress"]}d
-  warm_to_cold: {LEAD_DAYS + DUE_AFTER_DAYS["warm-to-cold"]}d
-  retention: {LEAD_DAYS + DUE_AFTER_DAYS["expire"]}d
+  hot_to_warm: {DUE_AFTER_DAYS["hot-to-warm"]}d
+  compression: {DUE_AFTER_DAYS["compress"]}d
+  warm_to_cold: {DUE_AFTER_DAYS["warm-to-cold"]}d
+  retention: {DUE_AFTER_DAYS["expire"]}d
 sweep: {{undo_window: 1d, grace: 0h, restore_window: {RESTORE_WINDOW_DAYS}d}}
 regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}
 datasets:
@@ -47,6 +43,7 @@ datasets:
     class: user_data
     hot: mongodb
     warm: mongodb
+    late: replace
     time_column: ts
     key: [ts, _id]
     unit: 1d
@@ -56,7 +53,7 @@ datasets:
 """
 IN_PLACE_KEYS = (
     "route: prefer_in_place, overrides: {hot_to_warm: never, compression: never, "
-    f"warm_to_cold: {LEAD_DAYS + DUE_AFTER_DAYS['hot-to-warm']}d}}, "
+    f"warm_to_cold: {DUE_AFTER_DAYS['hot-to-warm']}d}}, "
 )
 UPDATED_DAY = 1000
 """Every row has this day in `updated_at`, which is the time column after a mistaken edit of the policy."""
@@ -108,7 +105,7 @@ def time_of(day):
 
 
 def clock_on(day):
-    return time_of(LEAD_DAYS + day) + timedelta(hours=12)
+    return time_of(day) + timedelta(hours=12)
 
 
 def day_of(text):
@@ -250,12 +247,19 @@ class HistoryEnvironment(ABC):
         self.site.sql(self.create_table)
         self.site.ok("install", "--at", clock_on(0))
 
+    def read_real_clock_policy(self):
+        """Return the policy for what runs by the real clock, by which every retention and undo window would be over."""
+        policy = (self.directory / "policies.yaml").read_text()
+        return re.sub(r"(?m)(^  retention|undo_window): \d+d", r"\1: 100y", policy)
+
+    def on_real_clock(self):
+        """Use that policy for the duration of the block."""
+        return self._replaced_policy(self.read_real_clock_policy())
+
     @contextmanager
     def edited_policy(self, dataset, edit):
         """Make one of POLICY_EDITS for the duration of the block. Yield the dataset's name and time column."""
-        file = self.directory / "policies.yaml"
-        original = file.read_text()
-        policy = yaml.safe_load(original)
+        policy = yaml.safe_load((self.directory / "policies.yaml").read_text())
         name = dataset
         definition = policy["datasets"].pop(dataset)
         if edit == "name":
@@ -267,10 +271,17 @@ class HistoryEnvironment(ABC):
         else:
             definition["key"] = OTHER_KEYS[", ".join(definition["key"])]
         policy["datasets"][name] = definition
+        with self._replaced_policy(yaml.safe_dump(policy, sort_keys=False)):
+            yield name, definition["time_column"]
+
+    @contextmanager
+    def _replaced_policy(self, text):
+        file = self.directory / "policies.yaml"
+        original = file.read_text()
         try:
             self.disconnect()
-            file.write_text(yaml.safe_dump(policy, sort_keys=False))
-            yield name, definition["time_column"]
+            file.write_text(text)
+            yield
         finally:
             self.disconnect()
             file.write_text(original)

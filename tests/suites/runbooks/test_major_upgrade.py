@@ -63,7 +63,7 @@ def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, 
     own = [f"TIERING_{tier}_PG_URL={server.url}" for tier in ("HOT", "WARM")] + ["TIERING_POLICIES=policies.yaml"]
     (tmp_path / ".env").write_text("\n".join(kept + own) + "\n")
     query(server.url, TABLE)
-    for command in ("init page_views --after 6mo", "install", "run warm-to-cold"):
+    for command in ("init page_views --older-than 6mo", "install", "run to-cold --at 2024-12-13T00:00Z", "sweep"):
         site.ok(*command.split())
     assert query(server.url, "SELECT count(*) FROM page_views") == [(562,)]
     with site.entered():

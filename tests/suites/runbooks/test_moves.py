@@ -29,7 +29,6 @@ def unit(site, name="market_bars/2024-01-05"):
 def test_late_rows_are_merged_by_the_flow_and_by_the_command(served_site):
     site = served_site
     shell = Shell(served_site.directory)
-    site.add_bars(NOW, 1)
     site.add_bars(DAY, 10)
     site.move("market_bars", "hot-to-warm")
 

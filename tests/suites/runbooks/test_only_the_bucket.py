@@ -71,9 +71,10 @@ def test_rows_come_back_from_the_bucket_with_their_columns_and_sequences(lost):
     assert "no lake file has the column total" in site.tiering("reconcile").err
     site.sql("ALTER TABLE page_views RENAME total TO amount")
     shell.follow(PAGE, "3. Reconcile", only="reconcile")
-    answer = site.ok("query", "SELECT count(*), count(channel) FROM page_views", "--json")
-    assert answer.json["rows"] == [[100, 50]]
-    assert "channel of page_views may be NULL in rows before 2025-02-01" in answer.err + answer.out
+    assert site.count("page_views") == 100
+    refused = site.tiering("query", "SELECT count(channel) FROM page_views")
+    assert refused.code == 1
+    assert "channel of page_views has unknown values in rows before 2025-02-01" in refused.err
 
     site.ok("convert", "page_views", "--discard", "price", "--set", "channel = coalesce(channel, 'web')")
     shell.follow(PAGE, "4. Bring the rows back")

@@ -5,7 +5,6 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.suites.runbooks.pages import Shell, follows
-from tests.support.setups.installation import NOW
 
 DAY = datetime(2024, 1, 5, 15, tzinfo=UTC)
 
@@ -20,7 +19,6 @@ def quarantine(site, at=DAY):
 @follows("README", "Runbooks")
 @follows("quarantine", "Diagnosis", "Correcting rows in a sealed unit", "Verification")
 def test_wrong_row_is_corrected_and_its_unit_moves(site):
-    site.add_bars(NOW, 1)
     quarantine(site)
     shell = Shell(site.directory)
 
@@ -39,7 +37,6 @@ def test_wrong_row_is_corrected_and_its_unit_moves(site):
 @pytest.mark.slow
 @follows("quarantine", "Resolution")
 def test_forced_release_overrides_the_checkpoint(site, shell):
-    site.add_bars(NOW, 1)
     quarantine(site)
     shell.follow("quarantine", "Resolution", only=slice(1))
     quarantine(site, DAY.replace(day=8))

@@ -63,7 +63,7 @@ def take_incremental_backup(site: LargeInstallation) -> int:
 
 
 def run_test_restore(site: LargeInstallation) -> int:
-    site.run_command("verify", "--store", "postgresql", "--prove")
+    site.run_command("backups", "verify", "--store", "postgresql", "--prove")
     assert _newest_entry(site).state is BackupState.PROVEN
     return site.layout.loaded_rows
 

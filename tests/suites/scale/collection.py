@@ -113,7 +113,7 @@ class CollectionCampaign:
         self._load(self._recent_day, STAYING_COUNT)
         self._load(self._old_day - timedelta(days=1), EARLIER_COUNT)
         site.run_command("install")
-        site.run_command("run", "warm-to-cold")
+        site.run_command("run", "to-cold")
         self._say(f"loading {self._count:,} documents")
         self._load(self._old_day, self._count)
         self._say("starting Prefect and a worker")

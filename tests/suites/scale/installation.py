@@ -12,11 +12,12 @@ import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 from deployments.runtime.interrupts import stop_children
 from tests.suites.faults.power_cuts import CrashableInstallation
-from tests.suites.scale.tables import CREATE_INDEXES, POLICY, Layout, RowSeries
+from tests.suites.scale.tables import CREATE_INDEXES, Layout, RowSeries
 from tests.support.servers.distant_proxy import DistantProxy
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
@@ -43,7 +44,7 @@ class LargeInstallation(CrashableInstallation):
         self.removed: dict[str, set[str]] = {dataset: set() for dataset in layout.due_rows}
         self.added: list[RowSeries] = []
         self.stores = Stack(directory / "stores", ("postgres", "s3"))
-        (directory / "deployments" / "policies.yaml").write_text(POLICY)
+        (directory / "deployments" / "policies.yaml").write_text(layout.policy(datetime.now(UTC)))
 
     def start_stores(self) -> None:
         self.stores.up()

@@ -1,7 +1,7 @@
 """The two tables, their policy, and the SQL that generates their rows.
 
 Every value is a function of the row's id, so the statements that load a table also say what it must contain in the end.
-Ages count from the newest row, which is dated just after midnight. The same units are therefore due in every run.
+The policy's ages depend on the time of day, so that the same units are due in every run, and no others for 22 hours.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ FIRST_USER = 7_310_000_000_000
 ERASED_USER = FIRST_USER + 7
 """Has ten rows in the large partition, and others in a due day of `events` and among the hot rows of both tables."""
 
-POLICY = f"""\
-app: {{hot_to_warm: {EVENT_DAYS - DUE_DAYS - 1}d12h, warm_to_cold: {EVENT_DAYS - DUE_DAYS}d, retention: 10y}}
-sweep: {{undo_window: 0h, grace: 1h}}
+POLICY = """\
+app: {{hot_to_warm: {warm_hours}h, warm_to_cold: {cold_hours}h, retention: 10y}}
+sweep: {{undo_window: 0h, grace: 1h, restore_window: 0h}}
 datasets:
   readings: {{class: app, table: public.readings, time_column: created_at, key: [id, created_at], unit: 1mo,
     subject: user_id}}
@@ -108,6 +108,10 @@ class Layout:
         self.upcoming = [RowSeries(name, name, new_ids, midnight, tick, new_users) for name in (READINGS, EVENTS)]
         self.due_before = first_day + timedelta(days=DUE_DAYS)
         self.due_rows = {READINGS: large_count, EVENTS: math.ceil(timedelta(days=DUE_DAYS) / events.interval)}
+
+    def policy(self, now: datetime) -> str:
+        age_hours = (now - self.due_before) // timedelta(hours=1)
+        return POLICY.format(warm_hours=age_hours - 1, cold_hours=age_hours)
 
     def create_tables(self) -> str:
         script = CREATE_TABLES

@@ -279,6 +279,7 @@ class Campaign:
     def _pause(self, reason: str = "") -> None:
         """Sleep for a moment, collect the notifications, and print a line at least once a minute."""
         time.sleep(POLL_SECONDS)
+        self.site.update_policy()
         for message in self._inbox[len(self.notifications) :]:
             self.notifications.append(Notification(time.time(), message["title"], message["message"]))
             self._say("\n         ".join([f"notification: {message['title']}", *message["message"].splitlines()]))

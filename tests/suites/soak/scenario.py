@@ -1,7 +1,7 @@
 """What a soak does, and when: the rows' clock, the policy with its schedules, and the faults.
 
-The shortest unit is an hour, but ages count from a dataset's newest row. The rows are therefore dated in the past, by a
-clock that takes a few minutes for an hour. Units come due at the same points of every soak, whatever the time of day.
+The shortest unit is an hour. The rows are therefore dated in the past, by a clock that takes a few minutes for an hour,
+and the policy's ages shrink as that clock catches up. Units come due at the same points of every soak.
 An `hour` is a unit's number on that clock: the writers begin in hour 0, and the history is negative.
 """
 
@@ -18,6 +18,9 @@ COLD_HOURS = 2
 LAST_EXPIRED_HOUR = -4
 """Only history expires, because an expiry would hide what a fault has done to the other rows."""
 
+LOOKAHEAD_SECONDS = 300
+"""The policy is written for a slightly later time, so that nothing comes due early when the real hour ends."""
+
 DATASETS = ("orders", "order_items", "readings", "clicks")
 TO_WARM = "hot-to-warm/shop"
 EXPIRE = "expire/shop"
@@ -33,12 +36,12 @@ DEPLOYMENTS = (*ROUND, SWEEP, *BACKUPS, DRILL)
 
 POLICY = """\
 shop: {{hot_to_warm: {warm}h, warm_to_cold: {cold}h, retention: {retention}h}}
-sweep: {{undo_window: 0h, grace: 1h}}
+sweep: {{undo_window: 0h, grace: 1h, restore_window: 0h}}
 datasets:
   orders: {{class: shop, table: public.orders, time_column: created_at, key: [id], unit: 1h}}
   order_items: {{parent: orders, table: public.order_items, key: [id]}}
   readings: {{class: shop, table: public.readings, time_column: created_at, key: [id, created_at], unit: 1h}}
-  clicks: {{class: shop, collection: clicks, time_column: created_at, key: [_id], unit: 1h,
+  clicks: {{class: shop, collection: clicks, late: replace, time_column: created_at, key: [_id], unit: 1h,
     fields: {{id: long, amount: long}}}}
 backup_strategy:
   postgresql: {{full: daily {postgresql:%H:%M} UTC, log: continuous, retention: 7d}}
@@ -132,7 +135,8 @@ class Scenario:
                 return tier
         return "hot"
 
-    def policy(self) -> str:
+    def policy(self, now: float) -> str:
+        """Return the policy for this moment, whose ages count from the rows' clock."""
         times = {}
         for name, share in (("lake", 0.3), ("postgresql", 0.4), ("mongodb", 0.5), ("drill", 0.8)):
             # A short soak does not bring these forward, or the drill could come before the first backups.
@@ -140,7 +144,12 @@ class Scenario:
         drill = "{0.minute} {0.hour} * * *".format(times.pop("drill"))
         if self.is_cluster:  # nobody repeats an interrupted run, so these recur too
             drill = self._cron(10, 2 * ROUND_MINUTES)
-        text = POLICY.format(warm=WARM_HOURS, cold=COLD_HOURS, retention=self.retention_hours, drill=drill, **times)
+        real_hour = self.hour_of(int(now + LOOKAHEAD_SECONDS))
+        lag_hours = real_hour - self.hour_at(now)
+        retention_hours = real_hour - LAST_EXPIRED_HOUR - 1  # it never shrinks, which would raise an alert
+        text = POLICY.format(
+            warm=WARM_HOURS + lag_hours, cold=COLD_HOURS + lag_hours, retention=retention_hours, drill=drill, **times
+        )
         if self.is_cluster:
             for minute, name in enumerate(BACKUPS, start=7):
                 text += self._schedule(name, minute, 2 * ROUND_MINUTES)

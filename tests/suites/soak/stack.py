@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -29,9 +30,16 @@ class SupervisedInstallation(CrashableInstallation):
         self._scenario = scenario
         self._starts = 0
         self._deployments: dict[str, str] = {}
-        (directory / "deployments" / "policies.yaml").write_text(scenario.policy())
+        self.update_policy()
         with (directory / ".env").open("a") as settings:
             settings.write(f"TIERING_NOTIFY_URLS=json://127.0.0.1:{webhook_port}/\n")
+
+    def update_policy(self) -> None:
+        file = self.directory / "deployments" / "policies.yaml"
+        text = self._scenario.policy(time.time())
+        if not file.exists() or file.read_text() != text:
+            file.with_suffix(".new").write_text(text)
+            file.with_suffix(".new").replace(file)
 
     def start(self) -> None:
         """Start the supervisor, and wait until it has started the rest."""

@@ -19,12 +19,12 @@ moved rows unasked only in these cases, where *recent* rows are those after the 
 | `USING`, or a column that is added and filled | With fewer than 3 recent rows |
 | `UPDATE` of every row | With fewer than 8, if they are all of one day, or in a dataset without `table:` |
 
-Collections also get default collations, `_id`s of changing number types, and a driver's upserts with operators. While
-a conflict is open, a read may differ only with a warning.
+Collections also get default collations, `_id`s of changing number types, and a driver's upserts, rewrites and deletes,
+also during moves. The collection may refuse a write to a moved document, and a read may fail while a conflict is open.
 
 An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends
 with `tiering untier`, after which the application's table or collection must equal its twin. The `pg_dump` of an
 existing table must equal that of one which was never tiered (schemas.py). Such a table is also dropped and created
-again. Except in the form `views`, a table's databases have four unusual settings. The twin keeps the defaults, so
-these installations evaluate SQL in UTC.
+again. Except in the form `views`, a table's databases have four unusual settings. The twin keeps the defaults,
+except for a statement whose meaning depends on the time zone or date style.
 """

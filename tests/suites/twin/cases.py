@@ -103,14 +103,10 @@ CASES = {
     ),
     "read-beyond-python": Case(
         "PermanentError: .*(Python's types cannot hold|out of range for Python)",
-        lambda a: a.is_beyond and a.way not in ("query aggregates", "export") and a.setup.is_extreme,
-    ),
-    "query-beyond-decimal": Case(
-        "BadQuery: .*has a value that",
-        lambda a: a.is_beyond and a.way == "query aggregates",
+        lambda a: a.is_beyond and a.way != "export" and a.setup.is_extreme,
     ),
     "export-bytes": Case(
-        "NotFound: .*does not support a column's type",
+        "BadArgument: .*does not support a column's type",
         lambda a: a.is_beyond and a.way == "export",
     ),
 }

@@ -181,6 +181,13 @@ def stored(value, name):
     return f"(extract(epoch FROM {value}) * 1000000)::bigint" if pa.types.is_timestamp(lake) else value
 
 
+def exact(value, name):
+    """Return the SQL for a value of the plain twin. The numbers of a result column share one scale."""
+    if name == "numeric":
+        return f"trim_scale({value})::text"
+    return f"({value})::text" if name.startswith(("date", "timestamp")) else stored(value, name)
+
+
 def listed(columns):
     return ", ".join(map(quoted, columns))
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
+from bson import ObjectId
 from pymongo import ReplaceOne
+from pymongo.errors import WriteError
 
+from tests.suites.history.model import require
 from tests.suites.history.world import time_of
 from tests.suites.twin import fields
 from tests.suites.twin.columns import TYPES
@@ -14,11 +17,11 @@ from tests.suites.twin.operations import DAYS
 from tests.suites.twin.pair import REFUSED, Pair, place_of
 
 WRITES = {"upsert": 6, "redate": 2, "undate": 1, "update": 1, "real_time": 3, "analytical": 2, "archival": 0.2}
-WRITES["operators"] = 4
+WRITES |= {"operators": 4, "driver": 6, "driver in a move": 2}
 """The ways to write, with their weights. The first four use the driver on the hot collection.
 
-`redate` gives a document of another unit a time in this one, and `undate` takes its time away. `operators` is in
-conflicts.py.
+`redate` gives a document of another unit a time in this one, and `undate` takes its time away. The last three are
+in conflicts.py.
 """
 
 
@@ -65,10 +68,25 @@ class Documents(Pair):
         """Write up to three documents of a day again with the field `is_open`, and return their `_id`s."""
         found = self.find(time_of(day), time_of(day + 1), {})
         documents = [document | {"is_open": True} for document in random.sample(found, min(3, len(found)))]
-        for collection in (self.hot, self.twin):
-            for document in documents:
-                collection.replace_one({"_id": document["_id"]}, document, upsert=True)
-        return [document["_id"] for document in documents]
+        return [document["_id"] for document in documents if self.rewrite(document)]
+
+    def rewrite(self, document):
+        return self.drive("replace_one", {"_id": document["_id"]}, document, upsert=True)
+
+    def drive(self, method, query, *arguments, **options):
+        """Write to both with the driver, or to neither if the hot collection refuses. Return whether it accepted."""
+        try:
+            getattr(self.hot, method)(query, *arguments, **options)
+        except WriteError as exc:
+            (written,) = arguments
+            at = self.time_in(query | written | written.get("$setOnInsert", {}))
+            is_old = at and self.tier((at - time_of(0)).days) != "hot"
+            is_allowed = self.setup.late == "refuse" and (is_old or isinstance(query.get("_id"), ObjectId))
+            require(is_allowed and "late: accept" in str(exc), "an ordinary write is refused", (query, written, exc))
+            self.counts["conflicts: a write is refused"] += 1
+            return False
+        getattr(self.twin, method)(query, *arguments, **options)
+        return True
 
     def delete_waiting(self, key):
         for collection in (self.hot, self.twin):
@@ -95,8 +113,8 @@ class Documents(Pair):
             for collection in (self.hot, self.twin):
                 collection.update_many(found, {"$set": {"symbol": "BB", "content": f"update {seed}"}})
         elif way in list(WRITES)[:3]:
-            for collection in (self.hot, self.twin):
-                collection.bulk_write(writes)
+            for document in documents:
+                self.rewrite(document)
         else:
             span = time_of(day), time_of(day + 1)
             before = filter(None, map(self.time_in, self.twin.find({"_id": {"$in": [d["_id"] for d in documents]}})))

@@ -102,11 +102,15 @@ def draw_history(form, seed, reads):
         if isinstance(group[-1], op.Delete) and random.random() < 0.5:
             operations.append(op.UndoDelete())
     if form == "documents":
-        operations.append(op.Move("merge", 2))
-        operations.append(
-            op.Write("operators", random.choice((0, 1, 2)), _draw_slots(random, 4, 8), _draw_seed(random))
-        )
+        operations += _draw_last_document_writes(random)
     return op.History(setup, (*draw_flows(operations, f"{form} {seed}"), op.UntierAll()))
+
+
+def _draw_last_document_writes(random):
+    operations = [op.Write("driver", day, tuple(op.SLOTS), _draw_seed(random)) for day in (0, 2)]
+    operations += [op.Write("driver in a move", 3, tuple(op.SLOTS), _draw_seed(random)), op.Move("merge", 2)]
+    day = random.choice((0, 1, 2))
+    return [*operations, op.Write("operators", day, _draw_slots(random, 4, 8), _draw_seed(random))]
 
 
 def _draw_first_rows(random):
@@ -194,7 +198,7 @@ def _draw_collection(seed):
         databases=1 + seed % 2,
         time_format=TIME_FORMATS[seed // 2 % len(TIME_FORMATS)],
         name="pressItems" * (seed % 3 == 0),
-        late="replace" if seed % 7 == 6 else "complete",
+        late="replace" if seed % 7 == 6 else "accept" if seed % 4 == 0 else "refuse",
         strength=(0, 2, 0, 1, 0)[seed % 5],
     )
 

@@ -143,8 +143,8 @@ class ExistingTables(Tables):
             self._work_without_table(seed)
         self._create_table(f"(LIKE {TWIN} INCLUDING DEFAULTS, PRIMARY KEY (symbol, ts, n))")
         self.command("install", "--at", time_of(0))
-        self.command("query", f"SELECT count(*) FROM {self.name}")
-        require((answer in self.stderr) == bool(self.units), "a replacement is misjudged", self.stderr)
+        ran = self.world.tiering("query", f"SELECT count(*) FROM {self.name}")
+        require(bool(ran.code) == (answer in ran.err) == bool(self.units), "a replacement is misjudged", ran.err)
         if self.units:
             self.command("convert", self.name, answer)
             self.counts["noticed: replaced table"] += 1
@@ -154,14 +154,16 @@ class ExistingTables(Tables):
         compare_all_rows(self, "the replaced table")
 
     def _work_without_table(self, seed):
-        compare_all_rows(self, "the dropped table")
+        refusal = self.world.tiering("query", f"SELECT count(*) FROM {self.name}")
+        require(refusal.code and "was dropped" in refusal.err, "a dropped table is queried", refusal.out)
         self.move("warm-to-cold", OLD_DAYS[-1])
         self.delete("command", OLD_DAYS[0], OLD_DAYS[-1], seed)
         self.command("discard", self.name)
-        rows = self.command("query", f"SELECT symbol FROM {self.name}")["rows"]
-        require(not rows, "a discard leaves rows", rows)
+        count_all = "delete", self.name, "--where", "true", "--dry-run"
+        require(not self.command(*count_all)["row_count"], "a discard leaves rows", self.name)
         self.command("undo", self.name, "--expired")
-        compare_all_rows(self, "the table after an undone discard")
+        counts = self.command(*count_all)["row_count"], len(self.world.fetch(f"TABLE {TWIN}"))
+        require(counts[0] == counts[1], "an undone discard brings back other rows", counts)
         self.counts["compared: dropped table, all"] += 1
         self._read_ledger()
 
@@ -201,7 +203,7 @@ class ExistingTables(Tables):
         return self.setup.layout == "rows" and self._found(TWIN, [row]) and not self._found(self.hot, [row])
 
     def _write_sql(self, way, rows, facts):
-        """An ordinary table has no triggers: SQL does not see a row that is away, and a new one takes its place."""
+        """An ordinary table has no row triggers: SQL does not see a row that is away, and a new one takes its place."""
         if way == "remove":  # which would withdraw only the correction
             rows = [row for row in rows if (row["symbol"], row["ts"]) not in self.corrected]
         elif way != "update" and not (way == "insert" and self._found(self.hot, rows)):

@@ -171,9 +171,12 @@ def id_text(value):
 
 
 def sortable_id(value):
-    """Put a prefix before a number's text, with which it sorts by its value and before all other `_id`s."""
+    """Put a prefix before an `_id`'s text, with which it sorts by its type as in MongoDB, and then by its value."""
+    if isinstance(value, str):
+        return f"\x01a{value}\x01{id_text(value)}"
     if not isinstance(value, int | float | Decimal128):
-        return id_text(value)
+        rank = {dict: "b", ObjectId: "d"}.get(type(value), "c")
+        return f"\x01{rank}\x01{id_text(value)}"
     return f"\x01{Decimal(str(value)):030.2f}\x01{id_text(value)}"
 
 

@@ -16,7 +16,6 @@ from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
 
-KEPT_UTC = "This installation evaluates SQL with the time zone UTC"
 DAYS = (date(2024, 3, 1), date(2024, 3, 10), date(2024, 3, 31), date(2024, 4, 1), date(2024, 11, 3), date(2024, 12, 1))
 """The first days of three units, and the days on which New York and Berlin change their clocks."""
 NAMES = ("ant", "Bee", "Élan", "Yak", "bee", "_x", "éa", None)
@@ -31,7 +30,6 @@ class Database:
     time_zone: str
     date_style: str
     layout: str = "rows"
-    keeps_utc: bool = False
     is_append_only: bool = False
     tries_every_query: bool = True
 
@@ -86,15 +84,6 @@ ASSIGNMENTS = (
     "note = ts::text",
     "n = extract(hour FROM ts)",
 )
-CAUSES = {
-    r"name [<>B]|ORDER BY name|\(name": "by code point",
-    r"\b(n|2) DESC": "NULLs last",
-    r"due::date|\d/\d": "whatever the database's date style",
-    r"ts - ": "subtracts two times",
-    r"CST": "abbreviations such as CST",
-    r"::text": "has the date style",
-}
-"""The statements that DuckDB may answer differently, with the words of the warning that must then name the cause."""
 
 
 class LocalInstallation(OrdersInstallation):
@@ -106,15 +95,14 @@ datasets: {things: {class: shop, table: Shop.things, time_column: ts, unit: 1mo,
 """
 
     @classmethod
-    def create(cls, stack, settings, directory, database, random, caplog):
+    def create(cls, stack, settings, directory, database, random):
         site = cls.configured(without_mongo(settings), directory)
         site.database = database
         site.random = random
-        site.caplog = caplog
         site.counts = Counter()
         site.recreate_database(stack)
         site.create_tables()
-        site.ok("install", *(("--sql-settings", "utc") if database.keeps_utc else ()))
+        site.ok("install")
         site.insert_rows()
         site.move_rows()
         return site
@@ -137,9 +125,6 @@ datasets: {things: {class: shop, table: Shop.things, time_column: ts, unit: 1mo,
         key = "" if self.database.is_append_only else ", PRIMARY KEY (ts, id)"
         table = f"CREATE TABLE things ({COLUMNS}{key})"
         self.twin(table)
-        if self.database.keeps_utc:
-            # The twin then runs a statement in UTC, but our table's constraint still uses the database's zone.
-            self.twin("ALTER TABLE things DROP CONSTRAINT things_check")
         if self.database.is_append_only:
             self.set_policy(("key: [id]", "append_only: true"))
         if self.database.layout == "managed":
@@ -204,34 +189,23 @@ datasets: {things: {class: shop, table: Shop.things, time_column: ts, unit: 1mo,
     # -- operations -------------------------------------------------------------------------------------------------
 
     def compare_query(self, statement, engine):
-        """Require the twin's rows, or a warning that names the cause of the difference."""
+        """Require the twin's rows."""
         ran = self.ok("query", statement, "--engine", engine, "--json")
         [(twins,)] = self.twin(f"SELECT coalesce(json_agg(t), '[]') FROM ({statement}) t")
         expected = [[_parse_cell(cell) for cell in row.values()] for row in twins]
         rows = [[_parse_cell(cell) for cell in row] for row in ran.json["rows"]]
-        warnings = " ".join(ran.json.get("warnings", ()))
-        causes = [words for pattern, words in CAUSES.items() if engine == "duckdb" and re.search(pattern, statement)]
-        causes += [KEPT_UTC] * self.database.keeps_utc
-        if rows != expected:
-            assert any(cause in warnings for cause in causes), f"{engine}: {statement}\n{rows}\n{expected}\n{warnings}"
-        assert causes or not warnings, f"{engine} warns needlessly: {statement}\n{warnings}"
-        self.counts[f"{engine}: {'equal' if rows == expected else 'warned'}"] += 1
+        assert (rows, ran.json.get("warnings")) == (expected, None), f"{engine}: {statement}"
+        self.counts[f"{ran.json['engine']}: equal"] += 1
 
     def query_both_engines(self):
         statement = self.random.choice(QUERIES).format(condition=self.draw_condition())
-        for engine in ("duckdb", "postgres"):
+        for engine in ("auto", "postgres"):
             self.compare_query(statement, engine)
 
     def change(self, words, statement):
-        """Run a command and the twin's statement. An installation that keeps UTC may differ, if it has warned."""
-        self.caplog.clear()
+        """Run a command and the twin's statement."""
         self.ok(*words, "--at", NOW)
-        if KEPT_UTC in self.caplog.text:
-            assert self.database.keeps_utc
-            statement = f"SET TimeZone = UTC; SET DateStyle = 'ISO, YMD'; {statement}"
-            self.counts[f"{words[0]}: warned"] += 1
-        else:
-            self.counts[f"{words[0]}: equal"] += 1
+        self.counts[f"{words[0]}: equal"] += 1
         self.twin(statement)
         self.compare_all_rows(words)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 from tests.suites.history.model import require
@@ -32,7 +33,7 @@ class Migration:
 
 
 def run_migration(pair, change, random):
-    """Migrate both tables, and follow the warning of a query. Return False if no column suits the change."""
+    """Migrate both tables, and follow the remedy that a query names. Return False if no column suits the change."""
     pair.confirm_values()
     pair.command("install", "--at", time_of(0))
     recent_counts = [pair.count_hot_rows(day) for day in DAYS if day > max(pair.units, default=-1)]
@@ -41,7 +42,9 @@ def run_migration(pair, change, random):
     if not migration:
         return False
     pair.report(f"       {migration.statements}")
-    pair.change_both(migration.statements, drops_view=change in ("replace", "using", "cast"))
+    # The expression of USING is repeated by `convert`, so it must run with the same settings.
+    with pair.world.database_times() if change == "using" else nullcontext():
+        pair.change_both(migration.statements, drops_view=change in ("replace", "using", "cast"))
     may_go_unnoticed = sum(recent_counts) < migration.recent_rows_min
     if change == "update":  # it leaves no trace in the catalog
         may_go_unnoticed |= not pair.setup.layout or sum(map(bool, recent_counts)) < 2
@@ -163,7 +166,10 @@ def _update(pair, column, random):
 
 
 def _truncate(pair, column, random):
-    return Migration("TRUNCATE <table>", recent_rows_min=1)
+    """Truncate as logical replication does, which passes the trigger that refuses it."""
+    return Migration(
+        "SET session_replication_role = replica; TRUNCATE <table>; RESET session_replication_role", recent_rows_min=1
+    )
 
 
 MIGRATIONS = {

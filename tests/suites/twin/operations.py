@@ -65,7 +65,7 @@ class Collection:
     databases: int
     time_format: str = "date"
     name: str = ""
-    late: str = "complete"
+    late: str = "accept"
     strength: int = 0
     has_move_when: bool = False
     lake: str = "s3"
@@ -115,7 +115,6 @@ class Update:
     seed: int
     interruption: str = ""
     change: int = 0
-    by_flow: bool = False
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from tests.suites.twin import operations as op
 from tests.suites.twin.cases import Attempt, find_case
 from tests.suites.twin.compare import require_same
 from tests.suites.twin.world import DUE_AFTER_DAYS
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.errors import TieringError
 
 REFUSED = object()
@@ -168,7 +169,7 @@ class Pair(ABC):
         if by_flow:
             result = self.flow(MOVE_FLOWS[transition], dataset=self.name, at=at)
         else:
-            result = self.command("run", transition, "--dataset", self.name, "--at", at)
+            result = self.command("run", shown_name(transition), "--dataset", self.name, "--at", at)
         self.counts[f"units: {transition}"] += len(result["receipts"])
         if self.setup.has_move_when:
             require_same("the waiting rows differ", *self.read_waiting(), is_ordered=False)

@@ -1,4 +1,8 @@
-"""Compare `tiering query`, its exports and the Iceberg table with the same SQL on the twin's typed columns."""
+"""Compare `tiering query`, its exports and the Iceberg table with the same SQL on the twin.
+
+The default engine must give the plain twin's answer for a table. The lake and every query of a collection must
+give that of the twin's typed columns.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +10,23 @@ import gzip
 import json
 import re
 from decimal import Decimal
+from functools import partial
+from typing import NamedTuple
 
 import pyarrow as pa
 from pyarrow import csv, parquet
 from python_calamine import CalamineWorkbook
 
 from tests.suites.history.world import time_of
-from tests.suites.twin.columns import TYPES, listed, literal, quoted, stored
+from tests.suites.twin.columns import TYPES, exact, listed, literal, quoted, stored
 from tests.suites.twin.compare import as_numbers, require_same, types_of
-from tests.suites.twin.operations import DAYS, SYMBOLS
-from tests.suites.twin.pair import REFUSED, Reader, days_in
+from tests.suites.twin.operations import DAYS, SYMBOLS, Table
+from tests.suites.twin.pair import REFUSED, Failed, Reader, days_in
 
 SUFFIXES = ("csv", "tsv", "csv.gz", "json", "jsonl", "xlsx")
 
+_ANY_TYPE = "(_exact IS NULL OR true)"
+_TEXT_FIELD = re.compile(r'(?:"(?:symbol|title|extra)"|(?<!")\bsymbol\b)(?! COLLATE)')
 _RECENT = (
     "WHERE {until} ORDER BY {time} DESC NULLS LAST, {key} LIMIT {count}",
     "WHERE symbol = {symbol} ORDER BY {time} DESC NULLS LAST, {key} LIMIT {count} OFFSET 2",
@@ -35,6 +43,33 @@ _BY_DATE = (
 )
 
 
+class Engine(NamedTuple):
+    """Whether `tiering query` must give the plain twin's answer or the typed one's."""
+
+    is_plain: bool
+
+    def twin(self, pair):
+        return "twin" if self.is_plain else pair.typed_twin()
+
+    def run(self, pair, statement, *options):
+        """Run a statement. If a collection refuses it, ask by name for what the typed twin does."""
+        try:
+            return pair.command("query", statement, *options)
+        except Failed as exc:
+            if "would treat it as NULL" in str(exc) and _ANY_TYPE not in statement:
+                statement = statement.replace("SELECT *", "SELECT * EXCLUDE (_exact)")
+                statement = statement.replace(" WHERE ", f" WHERE {_ANY_TYPE} AND ", 1)
+            elif "has a default collation" in str(exc) and pair.setup.strength and _TEXT_FIELD.search(statement):
+                statement = _TEXT_FIELD.sub(r'\g<0> COLLATE "C"', statement)
+            else:
+                raise
+        return self.run(pair, statement, *options)
+
+
+ON_TABLE = Engine(is_plain=True)
+TYPED = Engine(is_plain=False)
+
+
 def compare_rows(pair, reader, begin, end, random):
     """Compare the values and types of some columns, through a Parquet file."""
     _compare_columns(pair, reader, _choose_columns(pair, random), _choose_condition(pair, begin, end, random))
@@ -48,11 +83,46 @@ def _compare_columns(pair, reader, columns, condition):
     path = pair.world.directory / "result.parquet"
     rest = f"WHERE {condition} ORDER BY {listed(pair.key)}"
     is_all = len(columns) == len(pair.columns) and "_raw" not in columns
-    pair.command("query", f"SELECT {'*' if is_all else listed(columns)} FROM {pair.name} {rest}", "--out", path)
+    engine = _engine_of(pair)
+    engine.run(pair, f"SELECT {'*' if is_all else listed(columns)} FROM {pair.name} {rest}", "--out", path)
     result = parquet.read_table(path)
-    types = [(c, pa.string() if name == "uuid" else TYPES[name].lake or pa.string()) for c, name in columns.items()]
-    require_same(f"{reader} has other types", types_of(result.schema), types_of(pa.schema(types)))
-    require_same(f"{reader} differs", as_numbers(result), _select(pair, columns, rest))
+    twins = _select(pair, engine, columns, rest)
+    if engine.is_plain:
+        ours = _parse(pair, engine, columns, [list(row.values()) for row in result.to_pylist()])
+        types = _find_plain_types(pair, columns, rest, result.schema)
+    else:
+        ours = as_numbers(result)
+        types = [(column, _type_in_duckdb(name)) for column, name in columns.items()]
+    require_same(f"{reader} differs", ours, twins, detail=engine)
+    require_same(f"{reader} has other types", types_of(result.schema), types_of(pa.schema(types)), detail=engine)
+
+
+def _type_in_duckdb(name):
+    return pa.string() if name == "uuid" else TYPES[name].lake or pa.string()
+
+
+def _find_plain_types(pair, columns, rest, schema):
+    """List the types of docs/reference/queries.md#the-postgresql-engine. A column is text if one value needs that."""
+    selected = ", ".join(f"{quoted(column)}::text" for column in columns)
+    rows = pair.world.fetch(f"SELECT {selected} FROM (SELECT * FROM twin {rest}) AS t")
+    types = []
+    for column, name in columns.items():
+        texts = [row[column] for row in rows if row[column] is not None]
+        type_ = _type_in_duckdb(name)
+        if name.startswith(("date", "timestamp")):
+            type_ = type_ if all(re.fullmatch(r"\d{4}-[^B]*", text) for text in texts) else pa.string()
+        elif TYPES[name].is_number and TYPES[name].sql.startswith("numeric"):
+            # Without a value, any scale is right.
+            type_ = _find_decimal_type(texts) if texts else pa.decimal128(38, schema.field(column).type.scale)
+        types.append((column, type_))
+    return types
+
+
+def _find_decimal_type(texts):
+    parts = [text.lstrip("-0").partition(".") for text in texts]
+    scale = max(len(fraction) for _, _, fraction in parts)
+    fits = all(Decimal(text).is_finite() for text in texts) and all(len(whole) + scale <= 38 for whole, _, _ in parts)
+    return pa.decimal128(38, scale) if fits else pa.string()
 
 
 def compare_postgres_engine(pair, reader, begin, end, random):
@@ -60,7 +130,8 @@ def compare_postgres_engine(pair, reader, begin, end, random):
     rest = f"WHERE {pair.as_sql(begin, end, pair.choose_filter(random, is_for_sql=True))}"
     select = f"SELECT ROW({listed(pair.columns)})::text AS text FROM"
     rows = pair.command("query", f"{select} {pair.name} {rest}", "--engine", "postgres")["rows"]
-    expected = [[row["text"]] for row in pair.world.fetch(f"{select} twin {rest}")]
+    with pair.world.database_times():
+        expected = [[row["text"]] for row in pair.world.fetch(f"{select} twin {rest}")]
     require_same(f"{reader} differs", sorted(rows), sorted(expected), detail=rest)
 
 
@@ -71,10 +142,8 @@ def compare_auto_engine(pair, reader, begin, end, random):
     results = {"count(*)": "bigint", f"count({value})": "bigint", "count(DISTINCT symbol) / 2": "bigint"}
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} GROUP BY {value} ORDER BY {value} DESC"
     statement = f"SELECT {', '.join(results)} FROM {pair.name} {rest}"
-    ours = _parse(pair, results, pair.command("query", statement, "--engine", "auto")["rows"])
-    # Not the typed twin, in which infinity is NULL as in DuckDB: `auto` must give the plain table's answer.
-    expected = _as_stored(pair, results, f"(SELECT {', '.join(results)} FROM twin {rest})")
-    require_same(f"{reader} differs", ours, expected, detail=statement)
+    ours = _parse(pair, ON_TABLE, results, ON_TABLE.run(pair, statement)["rows"])
+    require_same(f"{reader} differs", ours, _select(pair, ON_TABLE, results, rest, quote=str), detail=statement)
 
 
 def compare_order(pair, reader, begin, end, random):
@@ -88,8 +157,18 @@ def compare_order(pair, reader, begin, end, random):
     order = f"{quoted(ordered)} {random.choice(('ASC', 'DESC'))} NULLS LAST, {listed(pair.key)}"
     rest = f"WHERE {' AND '.join(tests)} ORDER BY {order} LIMIT {random.choice((3, 100))}"
     columns = {column: pair.columns[column] for column in pair.key}
-    rows = pair.command("query", f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
-    require_same(f"{reader} differs", _parse(pair, columns, rows), _select(pair, columns, rest), detail=rest)
+    engine = _engine_of(pair)
+    rows = engine.run(pair, f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
+    ours = _parse(pair, engine, columns, rows)
+    twins = _select(pair, engine, columns, _with_text_ids(rest))
+    require_same(f"{reader} differs", ours, twins, detail=(engine, rest))
+
+
+def _with_text_ids(clauses):
+    """Let a comparison of `fields.sortable_id` with a text match only text `_id`s, except for `<>`."""
+    sort_prefix = """split_part("_id", chr(1), 2)"""
+    clauses = clauses.replace('"_id" <> ', f"{sort_prefix} <> 'a' || ")
+    return re.sub('"_id" ([<>=]+) ', rf"{sort_prefix} LIKE 'a%' AND {sort_prefix} \1 'a' || ", clauses)
 
 
 def compare_recent(pair, reader, begin, end, random):
@@ -115,9 +194,11 @@ def compare_recent(pair, reader, begin, end, random):
         "date": f"{random.choice(('=', '=', '<', '<=', '>', '>='))} '{begin:%F}'",
     }
     rest = template.format(table=pair.name, **parts)
-    rows = pair.command("query", f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
-    twins = _select(pair, columns, template.format(table=pair.typed_twin(), **parts))
-    require_same(f"{reader} differs", _parse(pair, columns, rows), twins, detail=rest)
+    engine = _engine_of(pair)
+    rows = engine.run(pair, f"SELECT {listed(columns)} FROM {pair.name} {rest}")["rows"]
+    with pair.world.database_times():
+        twins = _select(pair, engine, columns, template.format(table=engine.twin(pair), **parts))
+        require_same(f"{reader} differs", _parse(pair, engine, columns, rows), twins, detail=(engine, rest))
 
 
 def compare_aggregates(pair, reader, begin, end, random):
@@ -136,13 +217,11 @@ def compare_aggregates(pair, reader, begin, end, random):
         results[f"max({value} * {value})"] = "numeric"
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} GROUP BY 1 ORDER BY 1"
     statement = f"SELECT {', '.join(results)} FROM {pair.name} {rest}"
-    is_unsummable = name in ("numeric", "broad") and _exceeds_decimal(pair, value)
-    answer = pair.attempt(lambda: pair.command("query", statement), reader, begin, end, is_beyond=is_unsummable)
-    if answer is REFUSED:
-        return REFUSED
-    ours = _parse(pair, results, answer["rows"])
-    twins = _select(pair, results, rest, quote=str)
-    return require_same(f"{reader} differs", _by_value(results, ours), _by_value(results, twins), detail=statement)
+    engine = _engine_of(pair)
+    answer = engine.run(pair, statement)
+    ours = _by_value(results, _parse(pair, engine, results, answer["rows"]))
+    twins = _by_value(results, _select(pair, engine, results, rest, quote=str))
+    require_same(f"{reader} differs", ours, twins, detail=(engine, statement))
 
 
 def compare_export(pair, reader, begin, end, random):
@@ -151,18 +230,20 @@ def compare_export(pair, reader, begin, end, random):
     suffix = random.choice(SUFFIXES)
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} ORDER BY {listed(pair.key)}"
     path = pair.world.directory / f"result.{suffix}"
-    words = "query", f"SELECT {listed(columns)} FROM {pair.name} {rest}", "--out", path, "--raw"
+    words = f"SELECT {listed(columns)} FROM {pair.name} {rest}", "--out", path, "--raw"
     is_binary = "sv" in suffix and "bytea" in columns.values()
-    if pair.attempt(lambda: pair.command(*words), reader, begin, end, is_beyond=is_binary) is REFUSED:
+    engine = _engine_of(pair)
+    if pair.attempt(partial(engine.run, pair, *words), reader, begin, end, is_beyond=is_binary) is REFUSED:
         return REFUSED
-    ours = _parse(pair, columns, _read_file(path, columns))
-    twins = _select(pair, columns, rest)
+    ours = _parse(pair, engine, columns, _read_file(path, columns))
+    twins = _select(pair, engine, columns, rest)
     if suffix == "xlsx":  # its numbers have no scale, and the reader takes empty text for an empty cell
         ours, twins = (
             [{c: v if v != "" else None for c, v in row.items()} for row in _by_value(columns, rows)]
             for rows in (ours, twins)
         )
-    return require_same(f"{reader} to {suffix} differs", ours, twins)
+    require_same(f"{reader} to {suffix} differs", ours, twins, detail=engine)
+    return None
 
 
 def compare_iceberg(pair, reader, begin, end, random):
@@ -177,7 +258,8 @@ def compare_iceberg(pair, reader, begin, end, random):
     result = pair.world.catalog.load_table(f"lake.{pair.name}").scan(rows).to_arrow().select(list(columns))
     types = [(column, TYPES[name].lake or pa.string()) for column, name in columns.items()]
     require_same(f"{reader} has other types", types_of(result.schema), types_of(pa.schema(types)))
-    ours, twins = (filter(is_comparable, one) for one in (as_numbers(result), _select(pair, columns, f"WHERE {rows}")))
+    ours = filter(is_comparable, as_numbers(result))
+    twins = filter(is_comparable, _select(pair, TYPED, columns, f"WHERE {rows}"))
     require_same(f"{reader} differs", ours, twins, is_ordered=False)
     return begin, end
 
@@ -190,6 +272,10 @@ READERS = {
     "export": Reader(compare_export, (0.3, 0.6)),
     "iceberg": Reader(compare_iceberg, (0, 4)),
 }
+
+
+def _engine_of(pair):
+    return ON_TABLE if isinstance(pair.setup, Table) else TYPED
 
 
 def _choose_columns(pair, random):
@@ -207,30 +293,31 @@ def _choose_condition(pair, begin, end, random):
     return "true" if is_everything else pair.as_sql(begin, end, pair.choose_filter(random, is_for_sql=True))
 
 
-def _select(pair, columns, rest, quote=quoted):
+def _select(pair, engine, columns, rest, quote=quoted):
     """Run a query on the twin. The values get their representation last, so that they sort by their own type."""
-    inner = f"SELECT {', '.join(map(quote, columns))} FROM {pair.typed_twin()} AS twin {rest}"
-    return _as_stored(pair, columns, f"({inner})")
+    inner = f"SELECT {', '.join(map(quote, columns))} FROM {engine.twin(pair)} AS twin {rest}"
+    return _represent(pair, engine, columns, f"({inner})")
 
 
-def _as_stored(pair, columns, relation, *parameters, is_text=False):
+def _represent(pair, engine, columns, relation, *parameters, is_text=False):
     names = [f"v{place}" for place in range(len(columns))]
     casts = [f"{v}::{TYPES[name].sql}" if is_text else v for v, name in zip(names, columns.values(), strict=True)]
-    values = (f"{stored(cast, name)} AS {v}" for v, cast, name in zip(names, casts, columns.values(), strict=True))
+    form = exact if engine.is_plain else stored
+    values = (f"{form(cast, name)} AS {v}" for v, cast, name in zip(names, casts, columns.values(), strict=True))
     rows = pair.world.fetch(f"SELECT {', '.join(values)} FROM {relation} AS t ({', '.join(names)})", *parameters)
     return [dict(zip(columns, map(_without_sort_prefix, row.values()), strict=True)) for row in rows]
 
 
 def _without_sort_prefix(value):
     """Undo `fields.sortable_id`."""
-    return re.sub("^\x01[0-9.]{30}\x01", "", value) if isinstance(value, str) else value
+    return re.sub("^\x01[^\x01]*\x01", "", value) if isinstance(value, str) else value
 
 
-def _parse(pair, columns, rows):
+def _parse(pair, engine, columns, rows):
     """Let PostgreSQL read each cell as a value of its column's type."""
     texts = [[_as_text(row[place], name) for row in rows] for place, name in enumerate(columns.values())]
     arrays = ", ".join(f"${place}::text[]" for place in range(1, len(columns) + 1))
-    return _as_stored(pair, columns, f"unnest({arrays})", *texts, is_text=True)
+    return _represent(pair, engine, columns, f"unnest({arrays})", *texts, is_text=True)
 
 
 def _as_text(cell, name):
@@ -252,13 +339,6 @@ def _by_value(columns, rows):
 def _number(value):
     number = Decimal(value)
     return number.as_integer_ratio() if number.is_finite() else str(number)
-
-
-def _exceeds_decimal(pair, column):
-    """Return whether one DECIMAL of 38 digits cannot hold all values of a `numeric` column."""
-    digits = f"max(length(trunc(abs({column}))::text)) + max(scale({column})) > 38"
-    statement = f"SELECT bool_or(scale({column}) IS NULL) OR {digits} AS is_beyond FROM twin WHERE {column} IS NOT NULL"
-    return bool(pair.world.fetch(statement)[0]["is_beyond"])
 
 
 def _read_file(path, columns):

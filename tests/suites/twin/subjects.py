@@ -216,7 +216,7 @@ class SubjectCollection(SubjectSite):
         with site.collections() as collections:
             for collection in collections:
                 collection.database.create_collection(collection.name, collation=collation)
-        entry = {"collection": "orders", "key": ["_id"], "fields": {"id": "long"}}
+        entry = {"collection": "orders", "key": ["_id"], "fields": {"id": "long"}, "late": "accept"}
         site.install(entry | {"overrides": {"compression": "never"}})
         return site
 

@@ -130,7 +130,9 @@ class TenantTable(Installation):
     def compare(self):
         for name in self.tables:
             select = f"SELECT id FROM {name} ORDER BY id"
-            assert list(map(tuple, self.ok("query", select, "--json").json["rows"])) == self.twin(select), name
+            engine = "duckdb" if "collection" in self.entry else "auto"  # a table has the collection's name
+            rows = self.ok("query", select, "--engine", engine, "--json").json["rows"]
+            assert list(map(tuple, rows)) == self.twin(select), name
 
     def compare_hot(self):
         for name in self.tables:
@@ -182,6 +184,7 @@ class TenantCollection(TenantTable):
 
     entry = {
         "collection": "orders",
+        "late": "accept",
         "key": ["_id"],
         "fields": {"id": "long", "tenant": "text"},
         "overrides": {"compression": "never"},

@@ -45,7 +45,6 @@ IN_TABLES = {
     "view-reaches-cold": read("live", COLD),
     "read-beyond-python": read("read rows", HOT),
     "read-beyond-arrow": read("read arrow", HOT),
-    "query-beyond-decimal": read("query aggregates", HOT),
     "export-bytes": read("export", HOT),
     "duplicate-key": write("insert", HOT),
     "archival-too-young": write("archival", op.YOUNG_DAY),

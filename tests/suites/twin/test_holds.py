@@ -45,7 +45,7 @@ class HeldEvents(Installation):
         self.name = name
         entry = {"class": "old", "time_column": "at", "unit": unit}
         if self.layout == "documents":
-            entry |= {"collection": "events", "key": ["_id"], "fields": {"id": "long"}}
+            entry |= {"collection": "events", "late": "accept", "key": ["_id"], "fields": {"id": "long"}}
         else:
             entry |= {"table": "public.events", "key": ["id", "at"]}
         (self.directory / "deployments" / "policies.yaml").write_text(POLICY + json.dumps({name: entry}))

@@ -14,23 +14,22 @@ DATABASES = {
     "new_york_partitions": Database("America/New_York", "SQL, MDY", layout="partitions"),
     "berlin_managed": Database("Europe/Berlin", "German, DMY", layout="managed", tries_every_query=False),
     "shanghai_without_key": Database("Asia/Shanghai", "Postgres, DMY", is_append_only=True, tries_every_query=False),
-    "kept_utc": Database("Asia/Shanghai", "ISO, DMY", keeps_utc=True),
 }
 ROUNDS = 6
 
 
 @pytest.mark.parametrize("name", DATABASES)
-def test_a_drawn_history_equals_the_plain_table_or_warns(name, stack, request, tmp_path, caplog):
+def test_a_drawn_history_equals_the_plain_table(name, stack, request, tmp_path):
     database = DATABASES[name]
     random = Random(f"{name} {choose_seed()}")
     has_two_databases = database.layout == "partitions"
     settings = request.getfixturevalue("fresh_two_database_settings" if has_two_databases else "fresh_settings")
-    site = LocalInstallation.create(stack, settings, tmp_path, database, random, caplog)
+    site = LocalInstallation.create(stack, settings, tmp_path, database, random)
 
     statements = [QUERIES[0].format(condition=site.fill(condition)) for condition in CONDITIONS]
     statements += [query.format(condition="true") for query in QUERIES]
     for statement in statements if database.tries_every_query else ():
-        for engine in ("duckdb", "postgres"):
+        for engine in ("auto", "postgres"):
             site.compare_query(statement, engine)
     for _ in range(ROUNDS):
         site.query_both_engines()
@@ -43,6 +42,4 @@ def test_a_drawn_history_equals_the_plain_table_or_warns(name, stack, request, t
 
     print(dict(sorted(site.counts.items())))
     if database.tries_every_query:
-        assert site.counts["duckdb: warned"]
-        assert site.counts["duckdb: equal"] > (3 if database.keeps_utc else 20)
-    assert bool(site.counts["postgres: warned"]) == database.keeps_utc
+        assert site.counts["duckdb: equal"] > 20

@@ -48,6 +48,8 @@ def run_command(app, table, request):
 
 def run_flow(prefect, app, table, request):
     """Run the flow, and approve it if it asks."""
+    if "where" in request:  # only the command takes a condition
+        return run_command(app, table, request)
     name = f"{app.schema}.{table}"
     paused = {"flow_runs": {"name": {"like_": name}, "state": {"type": {"any_": ["PAUSED"]}}}}
     with as_client(prefect.client()), get_client(sync_client=True) as client, ThreadPoolExecutor(1) as pool:

@@ -14,6 +14,7 @@ from tests.suites.twin.queries import compare_all_rows
 from tests.suites.twin.run import open_pair
 from tests.suites.twin.world import open_world
 from tests.support.seeds import choose_seed
+from tests.support.stale_reads import query_site_as_stored
 
 pytestmark = pytest.mark.slow
 
@@ -97,7 +98,9 @@ def test_an_update_does_not_continue_after_the_hot_database_has_lost_its_trash(s
         with pytest.raises(Failed, match="is applied only in part"):
             pair.command(*increment(pair, "second"))
 
-        assert pair.command("query", f"SELECT max(c0) FROM {pair.name}")["rows"] == [[2]]
+        with pytest.raises(Failed, match="has not restored all rows"):
+            pair.command("query", f"SELECT max(c0) FROM {pair.name}")
+        assert query_site_as_stored(world.site, f"SELECT max(c0) FROM {pair.name}") == [(2,)]
         assert pair.command(*increment(pair, "another one", "c0 = 1"))["row_count"]
 
 

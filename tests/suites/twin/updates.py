@@ -6,7 +6,6 @@ from random import Random
 
 import asyncpg
 
-from flows.update import update
 from tests.suites.history.kill import run_killed, run_overtaken
 from tests.suites.history.model import require
 from tests.suites.history.world import time_of
@@ -15,6 +14,7 @@ from tests.suites.twin.columns import TYPES, listed, literal, quoted
 from tests.suites.twin.pair import Failed, choose_range
 from tests.suites.twin.queries import compare_all_rows, compare_iceberg
 from tests.suites.twin.world import DUE_AFTER_DAYS
+from tiering.cli.lifecycle.transitions import shown_name
 
 TWIN = "twin"
 ERASED_SYMBOL = op.SYMBOLS[1]
@@ -35,7 +35,7 @@ class Updates:
     point = None
     is_erased = False
 
-    def update(self, day, last, seed, interruption, change, by_flow):
+    def update(self, day, last, seed, interruption, change):
         self.confirm_values()
         random = Random(seed)
         begin, end = choose_range(random, day, last)
@@ -56,10 +56,6 @@ class Updates:
             return self._compare_everything("a refused update")
         if interruption:
             self._interrupt(words, interruption, change)
-        elif by_flow:
-            parameters = {"assignments": assignments, "where": where, "reason": reason, "skipped_rows": "change"}
-            done = self.flow(update, dataset=self.name, **parameters)
-            require(done["count"] == row_count, "an update counts other rows", (statement, done, row_count))
         else:
             done = self.command(*words)
             require(done["row_count"] == row_count, "an update counts other rows", (statement, done, row_count))
@@ -139,7 +135,7 @@ class Updates:
         for transition in ("hot-to-warm", "merge", "warm-to-cold"):
             day = max(self.units, default=0) + (transition == "hot-to-warm")
             at = self.instant(time_of(min(day, op.OLD_DAYS[-2]) + 1 + DUE_AFTER_DAYS[transition]))
-            self.world.tiering("run", transition, "--dataset", self.name, "--at", at)
+            self.world.tiering("run", shown_name(transition), "--dataset", self.name, "--at", at)
 
     def last_update_number(self):
         last = "SELECT max((details ->> 'update')::int) AS number FROM tiering.audit WHERE action = 'update-begin'"

@@ -75,6 +75,7 @@ class TwinEnvironment(SharedServerEnvironment):
         self._loop = self._open.enter_context(start_blocking_portal())
         self._connections = self._open.enter_context(ExitStack())
         self.postgres = {}
+        self._time_settings = []
 
     def open(self):
         for database in self.databases.values():
@@ -95,6 +96,18 @@ class TwinEnvironment(SharedServerEnvironment):
         for database in self.databases.values():
             for name in names:
                 self._administer(f"ALTER DATABASE {{}} SET {name} = '{SETTINGS[name]}'", database)
+        self._time_settings = [name for name in names if name in ("TimeZone", "DateStyle")]
+
+    @contextmanager
+    def database_times(self):
+        """Let the twin use the database's time zone and date style in the block, as Tiering does for a user's SQL."""
+        for name in self._time_settings:
+            self.execute(f"SET {name} = '{SETTINGS[name]}'")
+        try:
+            yield
+        finally:
+            for name in self._time_settings:
+                self.execute(f"RESET {name}")
 
     def write_settings(self, region, settings):
         more = {"redis_url": self._redis_url, "journal_dir": self.directory / "journal"}
@@ -110,7 +123,7 @@ class TwinEnvironment(SharedServerEnvironment):
         """Install a dataset with this entry in the policy file, and open the client."""
         entry = {"class": "market_data", "unit": "1d"} | entry
         (self.directory / "policies.yaml").write_text(f"{POLICY}  {name}: {json.dumps(entry)}\n")
-        self.site.ok("install", "--at", at, "--sql-settings", "utc")
+        self.site.ok("install", "--at", at)
         self._open_client()
 
     def _open_client(self):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 INSPECTIONS = (
     "adopt survey platform.env", "adopt verify platform.env", "alerts dashboard", "alerts rules", "doctor",
     "erase --verify --user u-first", "health", "lake tables", "scale plan", "secrets", "status",
-    "verify --store configuration",
+    "backups verify --store configuration",
 )  # fmt: skip
 
 # Run only by releases, whose internal modules it imports: real training would need weeks of logged reads.
@@ -120,6 +120,6 @@ def inspect(life: CommandRecorder) -> dict[str, Any]:
         "monitor": monitor,
         # A model whose feature names differ from those of a new training run is ignored.
         "preload": [life.must("preload show")["training"], life.must("preload train")["features"]],
-        "scaling": [scaling["changed_at"], scaling["postgresql"]["changed_at"], first_sample],
+        "scaling": [scaling.get("redis", scaling)["changed_at"], scaling["postgresql"]["changed_at"], first_sample],
         "silences": {one["alert"]: [one["silent_until"], one["reason"]] for one in alerts if one["silent_until"]},
     }

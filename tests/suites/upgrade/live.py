@@ -15,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import csv
 import gc
+import importlib
+import io
 import json
 import os
 import shutil
@@ -22,8 +24,9 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+import tomllib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, redirect_stderr, redirect_stdout
 from datetime import datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -32,7 +35,6 @@ from typing import Any
 import features  # this file runs as a script, so its siblings are top-level modules
 import psycopg2
 from dotenv import dotenv_values
-from offered import call, entry_point
 
 AT = ("--at", "2024-06-20T12:00Z")
 BAD_DAY = "2024-05-20"
@@ -49,13 +51,56 @@ BACKED_UP = (
     ("application_data", "full"), ("configuration", "full"), ("lake", "full"),
 )  # fmt: skip
 
-# Read-only commands that both versions run, so that the keys of their output can be compared.
+# Read-only commands that both versions run, so that each of them reads the stored state.
 INSPECTIONS = (
     "backups", "backups retention", "compact --dry-run", "evidence key", "evidence list", "explain news",
     f"explain market_bars market_bars/{BAD_DAY}", "hold list", "objects list", "objects status", "placement",
     "plan --at 2024-06-20T12:00Z", "policies lint", "preload show", "sessions show", "stack status",
-    "sweep --dry-run --at 2024-06-20T12:00Z", "warm --dry-run --any-day", f"erase --dry-run --user {USER}",
+    "sweep --dry-run --at 2024-06-20T12:00Z", "warm-cache --dry-run --any-day", f"erase --dry-run --user {USER}",
 )  # fmt: skip
+OLDER_NAMES = {"warm-cache": "warm", "backups verify": "verify", "run to-cold": "run warm-to-cold"}
+
+
+def read_metadata(project: Path) -> dict[str, Any]:
+    return tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+
+
+def is_before_0_10(project: Path) -> bool:
+    return [int(part) for part in read_metadata(project)["version"].split(".")[:2]] < [0, 10]
+
+
+def console_script(project: Path) -> Callable[[list[str]], None]:
+    """Return the function that the `tiering` console script calls."""
+    module, _, name = read_metadata(project)["scripts"]["tiering"].partition(":")
+    return getattr(importlib.import_module(module), name)
+
+
+def entry_point(project: Path) -> Callable[[list[str]], None]:
+    """Return a function that runs a release's commands, and takes today's names of them."""
+    main = console_script(project)
+    if not is_before_0_10(project):
+        return main
+    return lambda arguments: main(with_older_name(arguments))
+
+
+def with_older_name(arguments: list[str]) -> list[str]:
+    """Rename a command to the name that all releases up to 0.9 know."""
+    for current, older in OLDER_NAMES.items():
+        words = current.split()
+        if arguments[: len(words)] == words:
+            return [*older.split(), *arguments[len(words) :]]
+    return arguments
+
+
+def call(main: Callable[[list[str]], None], arguments: list[str]) -> tuple[int, str]:
+    """Run the command in this process; return its exit code and its stdout."""
+    out = io.StringIO()
+    with redirect_stdout(out), redirect_stderr(io.StringIO()):
+        try:
+            main(arguments)
+        except SystemExit as ended:
+            return int(ended.code or 0), out.getvalue()
+    raise AssertionError("the command ended without an exit code")
 
 
 class CommandRecorder:
@@ -63,6 +108,8 @@ class CommandRecorder:
 
     def __init__(self, project: Path, directory: Path) -> None:
         self.main = entry_point(project)
+        self.script = console_script(project)
+        self.same_engine = () if is_before_0_10(project) else ("--engine", "duckdb")  # the default of those releases
         self.directory = directory
         self.answers: dict[str, Any] = {}
         self.codes: dict[str, int] = {}
@@ -84,7 +131,7 @@ class CommandRecorder:
 
     def stream(self, store: str) -> subprocess.Popen[str]:
         """Archive the WAL or oplog of a store in a subprocess, as a service would."""
-        code = f"import sys, {self.main.__module__} as m; m.{self.main.__name__}(sys.argv[1:])"
+        code = f"import sys, {self.script.__module__} as m; m.{self.script.__name__}(sys.argv[1:])"
         words = ["stream", store, "--no-full", "--json"]
         return subprocess.Popen([sys.executable, "-c", code, *words], stdout=subprocess.PIPE, text=True)
 
@@ -102,8 +149,11 @@ class CommandRecorder:
         moving = [row["dataset"] for row in datasets if row["state"] == "moves" and row["hot_to_warm"]]
         found = {}
         for name in moving:
-            answer = self.must("query", f"SELECT * FROM {name}")
-            found[name] = sorted(json.dumps(dict(zip(answer["columns"], row, strict=True))) for row in answer["rows"])
+            # Earlier releases showed a value of an unexpected type as NULL, which now has to be asked for.
+            columns = "*, _exact" if self.same_engine else "*"
+            answer = self.must("query", f"SELECT {columns} FROM {name}", *self.same_engine)
+            rows = [zip(answer["columns"], row, strict=True) for row in answer["rows"]]
+            found[name] = sorted(json.dumps({k: v for k, v in row if not k.startswith("_exact")}) for row in rows)
         return found
 
 
@@ -171,7 +221,7 @@ def move(life: CommandRecorder) -> None:
     held = min(move["unit"]["begin"] for move in due)[:10]
     life.must(f"hold place market_bars/{held} --reason upgrade")
     for name in MOVED:
-        for transition in ("hot-to-warm", "compress", "warm-to-cold", "expire"):
+        for transition in ("hot-to-warm", "compress", "to-cold", "expire"):
             is_bad = (name, transition) == ("market_bars", "hot-to-warm")
             life.must(f"run {transition} --dataset {name}", *AT, code=3 if is_bad else 0)
     units = life.must("explain market_bars", *AT)["units"]
@@ -192,14 +242,14 @@ def look(life: CommandRecorder) -> dict[str, Any]:
         life.run(line)
     found["journal"] = asyncio.run(recover())
     for backup in leaf_backups(before["answers"]["backups"]["backups"]):
-        life.run(f"verify {backup} --prove")
+        life.run(f"backups verify {backup} --prove")
     found["wal-fetch"], _ = call(life.main, ["wal-fetch", wal_segment(before["answers"]), "log"])
     life.run("plan --apply plan.json", *AT)
     life.run("run merge --dataset market_bars", *AT)
     life.run(f"release market_bars/{BAD_DAY} --force --reason upgrade")
     life.run("run hot-to-warm --dataset market_bars", *AT)
     found["features"] = features.reopen(life) if before["features"] else {}
-    life.load(BAD_DAY, LATE_HOUR)  # these write, and run here only so that the keys of their output are compared
+    life.load(BAD_DAY, LATE_HOUR)
     life.must("seed --symbols 2 --days 1 --class audit_logs", *AT)
     life.must(f"hold place market_bars/{BAD_DAY} --reason upgrade")
     life.must("backup configuration --kind full --no-prove")

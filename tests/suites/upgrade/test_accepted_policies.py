@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.suites.upgrade.accepted import find_error
-from tests.suites.upgrade.releases import HERE, RELEASES, check_out, released_python
+from tests.suites.upgrade.releases import HERE, RELEASES, check_out, python_of
 
 UNSHIPPED_KEYS = {
     "table": "public.events", "collection": "events", "append_only": True, "time_zone": "Asia/Shanghai",
@@ -49,7 +49,7 @@ def test_what_a_release_accepted_still_loads(release):
     shipped = yaml.safe_load((project / "deployments" / "policies.yaml").read_text())
     texts = sorted({json.dumps(policy, ensure_ascii=False) for policy in edit_policy(shipped)})
     output = subprocess.check_output(
-        [released_python(), "-P", HERE / "accepted.py"],
+        [python_of(release), "-P", HERE / "accepted.py"],
         input=json.dumps(texts).encode(),
         env=os.environ | {"PYTHONPATH": str(project)},
     )

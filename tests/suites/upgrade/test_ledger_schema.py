@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import subprocess
@@ -19,11 +20,17 @@ from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering import errors
+from tiering.model import State
+from tiering.model.unfinished import WorkKind
 from tiering.monitor.doctor import run_checks
 from tiering.monitor.plan.doctor import DoctorVerdict
 from tiering.sql import LEDGER_VERSION
+from tiering.stores.ledger.records import MoveKind
 from tiering.stores.ledger.schema import LedgerDatabase, install_ledger
+from tiering.stores.ledger.unfinished import read_open_work
+from tiering.stores.ledger.units import Ledger
 from tiering.stores.postgres.connection import Postgres, fetch, take_advisory_lock
+from tiering.upgrade.steps import STEPS
 
 DEFINITIONS = """
     SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default, is_identity)
@@ -101,6 +108,87 @@ def test_version_1_is_migrated_on_first_use_and_then_equals_a_fresh_ledger(fresh
     assert run(old, DEFINITIONS) == run(fresh, DEFINITIONS)
     assert run(old, "SELECT reason FROM tiering.hold") == [("a case",)]
     assert run(old, "TABLE public.alembic_version") == [("of the application",)]
+
+
+def test_only_a_migrated_ledger_has_an_undecided_age_rule_and_pending_steps(fresh_two_database_settings):
+    fresh = fresh_two_database_settings.hot_pg_url
+    old = fresh_two_database_settings.warm_pg_url
+    create_version_1(old)
+    for repair in (False, True):
+        install(fresh, repair=repair)
+        install(old, repair=repair)
+        assert run(fresh, "TABLE tiering.setting") == []
+        assert dict(run(old, "TABLE tiering.setting")) == {
+            "default_age_from": "undecided",
+            "has_earlier_policy_search": "true",
+        }
+        assert run(fresh, "TABLE tiering.pending_step") == []
+        assert run(old, "TABLE tiering.pending_step ORDER BY 1") == [(number,) for number in STEPS]
+
+
+OLD_MOVES = {
+    **{MoveKind(name): (name, "", "{}") for name in ("merge", "compress", "archive", "expire", "untier")},
+    MoveKind.HOT_TO_WARM: ("hot-to-warm", "warm.bars_p2024", "{}"),
+    MoveKind.HOT_TO_COLD: ("hot-to-warm", "s3://lake/bars/a.parquet", "{}"),
+    MoveKind.WARM_TO_COLD: ("warm-to-cold", "s3://lake/bars/a.parquet", "{}"),
+    MoveKind.DELETE: ("delete", "", '{"delete": 7, "selected": 0, "updated_field_ids": []}'),
+    MoveKind.UPDATE: ("delete", "", '{"delete": 7, "selected": 1, "updated_field_ids": [3]}'),
+    MoveKind.CONVERT: ("delete", "", '{"delete": 7, "tier": "warm"}'),
+    MoveKind.REOPEN: ("delete", "", '{"delete": 7, "reopened_count": 2}'),
+}
+
+
+def add_old_move(url, transition, target, details):
+    run(
+        url,
+        f"""INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, target, details)
+            VALUES ('bars', '2024-01-05Z', '2024-01-06Z', 1, '{transition}', 'COMMITTED', '{target}', '{details}')""",
+    )
+
+
+def read_moves(url, **options):
+    with closing(LedgerDatabase(url, **options)) as database:
+        return Ledger(database).moves("bars", [State.COMMITTED])
+
+
+def test_every_old_move_has_its_kind_before_and_after_the_migration(url):
+    assert OLD_MOVES.keys() == set(MoveKind)
+    create_version_1(url)
+    for columns in OLD_MOVES.values():
+        add_old_move(url, *columns)
+    expected = [(kind, columns[0]) for kind, columns in OLD_MOVES.items()]
+    for migrates in (False, True):
+        assert [(move.kind, move.transition) for move in read_moves(url, migrates=migrates)] == expected
+    assert run(url, "SELECT kind, transition FROM tiering.move ORDER BY move_id") == expected
+
+
+def test_the_details_of_old_moves_are_converted(url):
+    objects = [
+        ["grant", "GRANT SELECT ON", "TO a"],
+        ["reference", "ALTER TABLE", "ADD b"],
+        ["index", "INDEX ON", "(c)"],
+    ]
+    create_version_1(url)
+    add_old_move(url, "hot-to-warm", "", json.dumps({"partition": "Shop.of.May", "partition_objects": objects}))
+    add_old_move(url, "merge", "", '{"late": true}')
+
+    first, merge = read_moves(url)
+
+    assert first.partition.definition.statements == (
+        ("filled", 'GRANT SELECT ON "Shop"."of.May" TO a'),
+        ("foreign_keys", 'ALTER TABLE tiering_stage."of.May" ADD b'),
+        ("empty", 'INDEX ON tiering_stage."of.May" (c)'),
+    )
+    assert merge.merge.late_table == ""
+
+
+def test_an_unfinished_discard_of_version_7_is_still_unfinished(url):
+    install(url)
+    state = json.dumps({"operation": WorkKind.DISCARD, "number": 3, "lock": "a lock"})
+    run(url, f"INSERT INTO tiering.table_evidence VALUES ('bars/discard 3', 1, '{state}', '[]')")
+    run(url, "UPDATE tiering.schema_version SET version_num = '7'")
+    with closing(LedgerDatabase(url)) as database, database.transaction("read", "it") as connection:
+        assert [(work.kind, work.number) for work in read_open_work(connection, ["bars"])] == [(WorkKind.DISCARD, 3)]
 
 
 def test_repair_recreates_what_was_dropped(url):

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from datetime import timedelta
 
 import pytest
 
@@ -80,6 +81,22 @@ def test_an_old_backup_of_the_ledger_is_restored_after_moves_of_both_releases(si
         site.run(dataset, "merge")
 
     assert_exact(site, dataset)
+
+
+@pytest.mark.parametrize("dataset", [TABLE])
+def test_a_later_merge_does_not_hide_the_loss_of_rows_that_the_old_release_had_swept(site, dataset):
+    site.fill(dataset, (HOT,))
+    with undone.in_postgres(site):
+        site.fill(dataset, (WARM,))
+        site.ok("sweep", "--at", TODAY + timedelta(days=30))
+        site.write(dataset, [WARM], [CARL])
+        site.run(dataset, "merge")
+        site.upgrade()
+        site.fill(dataset, (COLD,))
+
+    done = reconcile(site)
+
+    assert (done.code, done.json["lost_rows"]) == (3, 2)
 
 
 @both

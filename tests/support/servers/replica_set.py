@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 
 from pydantic import SecretStr
 from pymongo import MongoClient
@@ -71,7 +72,8 @@ class ReplicaSet:
         with ExitStack() as locked:
             for port in ports:
                 member = self.members([port]).most_advanced()
-                member.command("fsync", lock=True)
+                # A member that has just finished its initial sync cannot take a checkpoint yet.
+                wait_until(partial(succeeds, member.command, "fsync", lock=True), "the member is locked")
                 locked.callback(member.command, "fsyncUnlock")
             yield
 

@@ -144,3 +144,9 @@ async def assert_caches(access):
     while (answer := await access.look(PREFS.key("rented"))).source != "cache":
         await asyncio.sleep(0.05)
     assert answer.value == {"v": 1}
+
+
+def cached(access, key):
+    """Read a key until it is served from the cache; a new Redis accepts no values for some seconds."""
+    wait_until(lambda: access.look(key, budget=30).source != "database", f"{key} to be cached")
+    return access.look(key, budget=30).value

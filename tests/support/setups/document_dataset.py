@@ -26,7 +26,7 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
 ANCHOR = "anchor"
-"""A document dated now. Ages are measured against the newest document, so without it nothing would be old."""
+"""A document dated now. It stays hot."""
 
 
 @cache
@@ -120,11 +120,14 @@ def raw(documents: Sequence[dict[str, Any]]) -> dict[bytes, list[bytes]]:
 def open_documents(
     settings: Settings, name: str = "news", policies: Policies | None = None, **changed: Any
 ) -> Iterator[InstalledCollection]:
-    """Open the stores and install one documents dataset. A second process can open the same one."""
+    """Open the stores and install one documents dataset. A second process can open the same one.
+
+    Unless `late` is given, its application rewrites whole documents, which replace their moved versions.
+    """
     policies = policies or own_policies()
     dataset = policies.dataset(name)
     assert dataset is not None
-    dataset = replace(dataset, state="moves", **changed)
+    dataset = replace(dataset, **{"state": "moves", "late": "replace", **changed})
     others = tuple(d for d in policies.datasets if d.name != name)
     with open_stores(settings, replace(policies, datasets=(*others, dataset))) as stores:
         install.install_schemas(stores)

@@ -49,7 +49,7 @@ class InstalledFiles:
         return lifecycle.begin_moves(self.stores, self.plan(at))
 
     def plan(self, at: datetime) -> Plan:
-        """Plan as if a new object had arrived at that instant, because ages count from the newest."""
+        """Plan for an instant, which may be in the future."""
         residences, _ = lifecycle.survey_dataset(self.stores, self.dataset)
         return plan_moves(self.dataset, residences, at, at)
 

@@ -17,9 +17,12 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tiering.cli.commands import run
+from tiering.cli.lifecycle.transitions import shown_name
 
 NOW = datetime(2026, 6, 15, 12, tzinfo=UTC)
 SHIPPED = Path(__file__).parents[3] / "deployments" / "policies.yaml"
+OMIT_COLD_ROWS = "SET LOCAL tiering.cold_rows = omit;"
+"""Put this before a query of a `live` view that is meant to see only the rows in that database."""
 
 
 def days_ago(days):
@@ -96,15 +99,15 @@ class Installation:
         return ran
 
     def move(self, dataset, *transitions, at=NOW):
-        """Run transitions. Ages count from a dataset's newest row, so old rows move only if there is a new one."""
+        """Run transitions."""
         for transition in transitions:
-            self.ok("run", transition, "--dataset", dataset, "--at", at)
+            self.ok("run", shown_name(transition), "--dataset", dataset, "--at", at)
 
     def sweep_at_once(self):
-        """Sweep without an undo window or a grace period, like a sweep some days later."""
+        """Sweep without any of its windows, like a sweep some weeks later."""
         file = self.directory / "deployments" / "policies.yaml"
         before = file.read_text()
-        file.write_text(before.replace("undo_window: 1d, grace: 1d", "undo_window: 0h, grace: 0h"))
+        file.write_text(before.replace("undo_window: 1d, grace: 1d", "undo_window: 0h, grace: 0h, restore_window: 0h"))
         try:
             return self.tiering("sweep", "--at", max(NOW, datetime.now(UTC)) + timedelta(seconds=1), "--json")
         finally:

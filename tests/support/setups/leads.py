@@ -51,8 +51,9 @@ class LeadsApplication(Installation):
 
     def inspect(self, *words):
         """Return the sources that `tiering init` reports, by name. The draft is `draft.yaml`."""
-        report = self.ok("init", "--min-mb", 0, "--out", "draft.yaml", "--force", "--json", "--at", NOW, *words).json
-        return {source["name"]: source for source in report["sources"]}
+        ran = self.tiering("init", "--min-mb", 0, "--out", "draft.yaml", "--force", "--json", "--at", NOW, *words)
+        assert ran.code in (0, 3), ran
+        return {source["name"]: source for source in ran.json["sources"]}
 
     def assert_refused_alike(self, source, text):
         """Assert that `install`, `doctor` and `init` refuse a table or collection with the same words."""

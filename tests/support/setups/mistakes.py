@@ -30,7 +30,11 @@ class BackedUpShop(OrdersInstallation):
         return self.clock()
 
     def repair(self, name, to, *options):
-        return self.ok("repair", name, "--to", to, *options, "--yes", "--json").json
+        ran = self.tiering("repair", name, "--to", to, *options, "--yes", "--json")
+        assert ran.code in (0, 3), ran.err
+        is_incomplete = any("triggers" not in text for text in ran.json["unchecked"])
+        assert ran.code == (3 if is_incomplete else 0)
+        return ran.json
 
     @contextmanager
     def compare(self, name, to, **options):

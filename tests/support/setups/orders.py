@@ -12,7 +12,8 @@ POLICY = """\
 shop: {warm_to_cold: 6mo, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  orders: {class: shop, hot: mongodb, warm: mongodb, time_column: at, key: [_id], unit: 1d, fields: {user: text}}
+  orders: {class: shop, hot: mongodb, warm: mongodb, time_column: at, key: [_id], unit: 1d, late: accept,
+    fields: {user: text}}
 """
 ORDER_BYTES = 400
 OLD_DAY = (NOW - timedelta(days=300)).replace(hour=0, minute=0)

@@ -124,6 +124,9 @@ class RentedShop(Installation):
             "rows"
         ]
 
+    def allow_to_omit(self, *patterns):
+        self.write_policy(POLICY.replace("postgresql: {", f"postgresql: {{may_omit: {list(patterns)}, "))
+
     def back_up(self, *options):
         return self.ok("backup", "postgresql", *options, "--json").json["backups"][0]
 

@@ -5,12 +5,19 @@ from __future__ import annotations
 import json
 import subprocess
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import psycopg2
 
 from tests.support.setups.installation import NOW, Installation
+from tiering.cli.lifecycle.transitions import shown_name
+from tiering.context import open_current_stores
 from tiering.embedded.binaries import find_postgres_bin
+from tiering.model.unfinished import Staleness
+from tiering.query import QueryOptions
+from tiering.query.postgres.api import query
 
+DROP_GUARD = 'DROP INDEX tiering."that keeps moved values; see tiering enum-migration --help"'
 TABLES = """
 CREATE TABLE customers (id int PRIMARY KEY);
 CREATE TABLE orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number text NOT NULL UNIQUE,
@@ -97,7 +104,7 @@ class OrdersInstallation(Installation):
             yield connection
 
     def run(self, dataset, transition="hot-to-warm"):
-        return self.tiering("run", transition, "--dataset", dataset, "--at", NOW)
+        return self.tiering("run", shown_name(transition), "--dataset", dataset, "--at", NOW)
 
     def count(self, table):
         return self.own(f"SELECT count(*) FROM {table}")[0][0]
@@ -105,22 +112,31 @@ class OrdersInstallation(Installation):
     def query(self, statement):
         return [tuple(row) for row in self.ok("query", statement, "--json").json["rows"]]
 
+    def query_remains(self, statement):
+        """Read the moved rows of dropped tables as a delete does. `tiering query` refuses them."""
+        with self.entered(), open_current_stores() as stores:
+            stores = replace(stores, tolerates=lambda dataset, staleness: staleness is Staleness.DROP)
+            return [tuple(row.values()) for row in query(stores, statement, QueryOptions(None, print)).to_pylist()]
+
+    def assert_same_remains(self, *datasets):
+        self.assert_same_answer(*datasets, ask=self.query_remains)
+
     def dump(self, schema="Shop"):
-        """Dump a schema's definitions, without a default partition named `others`, which has our triggers."""
+        """Dump a schema's definitions, without our triggers and the default partition `others`, which has more."""
         options = ["--schema-only", "--quote-all-identifiers", f'--schema="{schema}"', "--exclude-table=*.others"]
         text = subprocess.check_output([find_postgres_bin() / "pg_dump", *options, self.setting("hot_pg_url")])
         lines = text.decode().replace(f'"{schema}"', "s").splitlines()
-        return [line for line in lines if line and not line.startswith(("--", "\\"))]
+        return [line for line in lines if line and not line.startswith(("--", "\\")) and "refuse_truncate" not in line]
 
-    def assert_same_answer(self, *datasets):
-        """Compare `tiering query` with the twins, in all of their columns."""
+    def assert_same_answer(self, *datasets, ask=None):
+        """Compare `tiering query`, or another function, with the twins, in all of their columns."""
         for name in datasets:
             columns = self.twin(
                 f"SELECT attname FROM pg_attribute WHERE attrelid = '{name}'::regclass AND attnum > 0 AND atttypid > 0"
             )
             listed = ", ".join(f'"{column}"::text' for (column,) in columns)
             select = f"SELECT {listed} FROM {name} t ORDER BY t.id"
-            assert self.query(select) == self.twin(f"SET TimeZone = UTC; {select}"), name
+            assert (ask or self.query)(select) == self.twin(f"SET TimeZone = UTC; {select}"), name
 
     def assert_all_in_place(self, *tables):
         for name in tables:

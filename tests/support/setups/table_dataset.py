@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -15,7 +15,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.schema.columns import read_layout
-from tiering.model import Dataset, Policies, Receipt, Transition
+from tiering.model import Dataset, Policies, Receipt, Span, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.arrow.types import columns_in_file
@@ -69,7 +69,7 @@ class InstalledTable:
         found = []
         for database in {id(d): d for d in (self.stores.hot, self.stores.warm)}.values():
             with database.transaction("read", "all") as connection:
-                found += fetch(connection, f"SELECT * FROM live.{self.dataset.name}")
+                found += fetch(connection, f"SET LOCAL tiering.cold_rows = omit; TABLE live.{self.dataset.name}")
         found += self.cold_rows()
         return sorted(found, key=lambda row: tuple(map(str, row)))
 
@@ -83,6 +83,14 @@ class InstalledTable:
                     for batch in parquet.read_parquet_batches(file, columns_in_file(file, columns)):
                         found += [tuple(row.get(c.name) for c in columns) for row in batch.to_pylist()]
         return found
+
+
+def with_retention(world, retention: Span):
+    """Return a table's or a collection's world with another retention. Rows cannot be expired at a future time."""
+    dataset = replace(world.dataset, policy=replace(world.dataset.policy, retention=retention))
+    policies = world.stores.policies
+    datasets = tuple(dataset if other.name == dataset.name else other for other in policies.datasets)
+    return replace(world, dataset=dataset, stores=replace(world.stores, policies=replace(policies, datasets=datasets)))
 
 
 @cache

@@ -12,9 +12,10 @@ from tiering import errors
 from tiering.lifecycle.install import install_tables
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
-from tiering.tradingagents.adoption import api, rederive
+from tiering.tradingagents.adoption import api
 from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, PlatformServer
+from tiering.upgrade.adoption import rederive
 
 
 @pytest.fixture

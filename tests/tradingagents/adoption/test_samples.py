@@ -15,6 +15,7 @@ from tests.support.setups.table_dataset import POLICIES
 from tests.tradingagents.adoption.sample_database import SAMPLES, source
 from tiering.access import open_sync_access
 from tiering.cli.commands import run
+from tiering.cli.lifecycle.transitions import shown_name
 from tiering.context import open_current_stores
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute
@@ -56,7 +57,7 @@ def test_adopt_stores_the_right_values_and_cold_reports_keep_their_text(source, 
     assert run(["adopt", "follow", source[1], "--once"]) == 0
     assert_right_values()
     for step in ("hot-to-warm", "warm-to-cold"):
-        assert run(["run", step, "--dataset", "research_reports", "--at", "2026-12-02T00:00Z"]) == 0
+        assert run(["run", shown_name(step), "--dataset", "research_reports", "--at", "2026-12-02T00:00Z"]) == 0
     home = source[0].client.get_default_database()
     assert home.research_reports.count_documents({}) + home.warm_research_reports.count_documents({}) == 1
     assert run(["adopt", "verify", source[1]]) == 0

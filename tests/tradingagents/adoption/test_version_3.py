@@ -130,7 +130,7 @@ def test_tasks_funds_and_trades_can_be_queried_and_verify_lists_them(platform, s
     with_secret = platform.site.ok("query", "SELECT user_id, document FROM notification_channels", "--json")
     assert with_secret.json["rows"] == [[str(BOB), None]]
     assert "1 document with a secret" in with_secret.err
-    assert platform.query(f"SELECT id FROM originals WHERE contains(document::VARCHAR, '{SECRET}')") == []
+    assert platform.query(f"SELECT id FROM originals WHERE strpos(document::text, '{SECRET}') > 0") == []
     assert "it is encrypted" in platform.site.tiering("query", f"FROM {MEMORIES}").err
 
     platform.live.create_collection("ticks", timeseries={"timeField": "at"})

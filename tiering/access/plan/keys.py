@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cache, lru_cache
 from typing import Final
 from urllib.parse import unquote
@@ -132,6 +133,9 @@ ANALYSIS: Final = Kind("analysis", "analysis:{symbol}:{session_id}", 2 * _HOUR, 
 SENTIMENT: Final = Kind(
     "sentiment", "sentiment:{symbol}:{timeframe}", 30 * _MINUTE, stale_seconds=300, source="sentiment"
 )
+SENTIMENT_SPANS: Final = {
+    "1h": timedelta(hours=1), "4h": timedelta(hours=4), "1d": timedelta(days=1), "7d": timedelta(days=7),
+}  # fmt: skip
 NEWS: Final = Kind("news", "news:{symbol}:{date}", _HOUR, stale_seconds=300, source="news")
 SESSION: Final = Kind("session", "session:{user_id}", _DAY, missing_seconds=0, by_user=True, is_sole=True)
 WATCHLIST: Final = Kind("watchlist", "watchlist:{user_id}", _HOUR, source="watchlist", by_user=True)
@@ -144,6 +148,9 @@ INFERENCE: Final = Kind("inference", "inference:{model}:{name}", 30 * _MINUTE)
 
 # A row by primary key. `real_time` writes keep it current (write/through.py), so it is never served stale.
 ROW: Final = Kind("row", "row:{dataset}:{name}", _HOUR)
+
+# A random text that every write to a collection invalidates (read/versioned_keys.py). ACL rules for `row:*` cover it.
+VERSION: Final = Kind("version", "row:{dataset}", _DAY)
 
 # A user's pseudonym in the read log (read/read_log.py). Its TTL limits how long reads can be linked to the user.
 READER: Final = Kind("reader", "reader:{user_id}", 60 * _DAY, missing_seconds=0, by_user=True)

@@ -36,8 +36,8 @@ class WriteOrigin:
     Attributes:
         written_at: The Unix time of the write, by this host's clock.
         flushed: The number of the journal's last record that had reached the database by then.
-        version: The version that the row had in the database. It is None if the database did not respond, or if an
-            earlier release wrote the record.
+        version: The version that the row had in the database. It is None if it is unknown, because the database
+            did not respond.
     """
 
     written_at: float

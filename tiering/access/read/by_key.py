@@ -124,6 +124,11 @@ class KeyReader:
         self._random = random.Random()
         self._count = 0
 
+    @property
+    def is_cache_trusted(self) -> bool:
+        """Whether a cached value would now be returned as current."""
+        return self._trust.allows(time.monotonic())
+
     def note_volatility(self, symbol: str, volatility: float) -> None:
         """Record a symbol's volatility, which limits the TTL of its future entries."""
         self._volatility[symbol] = volatility

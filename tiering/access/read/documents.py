@@ -7,7 +7,6 @@ every tier, so documents from the Parquet files are sent to MongoDB to be filter
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -16,6 +15,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from tiering import errors
 from tiering.access import extras
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.directory import DatasetDirectory, UnitLocation, unit_at
@@ -25,22 +25,22 @@ from tiering.access.stores.bson_values import sort_key
 from tiering.access.stores.mongo import AsyncMongoDatabase, Collation, pack_documents, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
 from tiering.model.batching import batched_within
-from tiering.model.conflicts import conflict_warning
+from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
-from tiering.stores.bson.versions import is_conflict
 
 if TYPE_CHECKING:
     from tiering import corrections, query
     from tiering.lifecycle import documents as lifecycle_documents
+    from tiering.stores.mongo import move_journal, write_records
     from tiering.stores.opening import Stores
 else:
+    move_journal = extras.DOCUMENTS.module("tiering.stores.mongo.move_journal")
+    write_records = extras.DOCUMENTS.module("tiering.stores.mongo.write_records")
     corrections = extras.COLD.module("tiering.corrections", "raw_id")
-    lifecycle_documents = extras.COLD.module("tiering.lifecycle.documents", "ConflictFinder")
+    lifecycle_documents = extras.COLD.module("tiering.lifecycle.documents", "require_no_conflict")
     query = extras.COLD.module("tiering.query", "read_lake_documents")
 
-
-log = logging.getLogger(__name__)
 
 IDS_AT_ONCE = 20_000
 BYTES_AT_ONCE = 4 << 20
@@ -49,7 +49,7 @@ BYTES_AT_ONCE = 4 << 20
 LATE_IDS_MAX = 1000
 """The maximum number of `_id`s that a read fetches per query when looking for conflicts.
 
-Further conflicts are reported after the collection's next check.
+This applies with `late: accept`, which leaves any further conflicts to the daily check.
 """
 
 _OBJECT_ID = re.compile(r"[0-9a-f]{24}")
@@ -86,6 +86,7 @@ class _DocumentRead:
             found.
         corrected: The `_id`s of hot documents that hide, or may hide, a moved document in the range, by their sort key.
         collation: The hot collection's default collation, which the other tiers do not have.
+        unsettled: The hashed `_id`s of the documents that are still moving, by the time range of their copies.
     """
 
     dataset: Dataset
@@ -95,6 +96,15 @@ class _DocumentRead:
     replaced: list[Any] = field(default_factory=list)
     corrected: dict[Any, Any] = field(default_factory=dict)
     collation: Collation = None
+    unsettled: dict[tuple[datetime, datetime], set[bytes]] = field(default_factory=dict)
+
+    def is_unsettled(self, document: Document) -> bool:
+        """Return whether a warm or cold document is a copy that the application may have deleted or changed since."""
+        for (begin, end), hashes in self.unsettled.items():
+            if begin <= self.time_of(document) < end:
+                packed = pack_documents([{"": document["_id"]}])
+                return move_journal.id_hash(packed[4:5] + packed[6:-1]) in hashes
+        return False
 
     def time_of(self, document: Document) -> datetime:
         """Return a document's timestamp, or EARLIEST if it has none."""
@@ -131,6 +141,8 @@ class DocumentReader:
             NotFound: Part of the time range is in the cold tier, and `may_be_cold` is false.
             InDeepArchive: Some documents must first be restored from S3 Glacier Deep Archive. The restore was
                 requested.
+            UnfinishedChange: A delete or an undo of moved documents in the range has not finished.
+            DocumentConflict: A document that the read needs has two versions.
             TimedOut, StoreUnavailable: A database or S3 does not respond.
         """
         span = request.begin, request.end
@@ -145,6 +157,8 @@ class DocumentReader:
             read.add(await self._find(read, Tier.HOT, where))
             if units and request.where:
                 read.collation = await self._hot.collation(dataset.hot_collection, seconds=seconds)
+            if units:
+                await self._read_unsettled(read)
             # The warm collection also has documents of a cold unit if they changed while the unit was exported.
             for begin, end in merge_ranges((unit.begin, unit.end) for unit in units):
                 read.add(await self._find(read, Tier.WARM, {"$and": [where, time_filter(dataset, begin, end)]}))
@@ -153,30 +167,62 @@ class DocumentReader:
             # A document that was updated after the hot tier was read hides its old version, and must take its place.
             for ids in _batch_ids(read.replaced):
                 read.add(await self._find(read, Tier.HOT, {"$and": [where, {"_id": {"$in": ids}}]}))
-            if await self._directory.is_range_unchanged(dataset.name, span, units, position, seconds):
-                if dataset.late != "replace" and (count := await self._count_conflicts(read, units)):
-                    log.warning(conflict_warning(dataset.name, count))
+            if await self._directory.is_range_unchanged(
+                dataset.name, span, units, position, seconds, must_be_finished=not request.is_for_delete
+            ):
+                if dataset.late != "replace" and not request.is_for_delete:  # a delete has its own check
+                    await self._require_no_conflict(read, units)
                 return [read.found[key] for key in read.sorted_keys()]
         raise kept_changing_error(dataset.name)
 
-    async def _count_conflicts(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> int:
-        """Count the conflicts between hot and moved versions of documents, for the read's warning.
+    async def _read_unsettled(self, read: _DocumentRead) -> None:
+        """Read the journals of unfinished moves. A move withdraws outdated copies before it deletes its journal."""
+        where = move_journal.entries_filter(read.dataset.hot_collection, read.request.begin, read.request.end)
+        find = partial(self._hot.find, move_journal.COLLECTION, seconds=read.seconds)
+        if not await find(where | {"kind": "copied"}, limit=1, fields=["_id"]):
+            return
+        entries_by_span: dict[tuple[datetime, datetime], list[Document]] = {}
+        for kind in move_journal.READING_ORDER:
+            for entry in await find(where | {"kind": kind}):
+                entries_by_span.setdefault((entry["begin"], entry["end"]), []).append(entry)
+        read.unsettled = {span: move_journal.list_unsettled(entries) for span, entries in entries_by_span.items()}
 
-        Use the count from the collection's last check if it is nonzero. Otherwise check the documents that this read
-        found.
-        """
-        if count := await self._directory.conflict_count(read.dataset.name, read.seconds):
-            return count
-        if not units:
-            return 0
-        await self._add_late_ids(read, units)
-        is_cold = any(unit.tier is Tier.COLD for unit in units)
+    async def _require_no_conflict(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
+        """Raise DocumentConflict if a document that could be in the result has conflicting versions."""
+        dataset = read.dataset
+        if not await self._directory.locations(dataset.name, EARLIEST, LATEST, read.seconds):
+            return
+        is_thorough = dataset.late == "refuse" or await self._directory.conflict_count(dataset.name, read.seconds)
+        if is_thorough and self._threads.can_open_stores:
+            await self._search_all_tiers(read, units)
+        elif units:
+            await self._add_late_ids(read, units)
+            await self._search_read_tiers(read, units)
+
+    async def _search_all_tiers(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
+        """Search for conflicts of each hot document whose combination with a moved version could be in the result."""
+        dataset = read.dataset
+        request = read.request
+        id_conditions = [condition for condition in conditions_of(dataset, request) if "_id" in condition]
+        conditions = [*id_conditions, {} if units else time_filter(dataset, request.begin, request.end)]
+        find = partial(self._hot.find, seconds=read.seconds, limit=1)
+        records = await find(write_records.COLLECTION, write_records.greatest_id_filter(dataset.hot_collection))
+        may_have_moved = write_records.may_have_moved(records[0]["value"] if records else None)
+        if await find(dataset.hot_collection, {"$and": [may_have_moved, *conditions]}, fields=["_id"]):
+            where = {"$and": conditions}
+            await self._threads.read(lambda stores, _: lifecycle_documents.require_no_conflict(stores, dataset, where))
+
+    async def _search_read_tiers(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
+        """Search the time ranges of a read for conflicts of the hot documents that it has come across."""
         if not read.corrected:
-            return 0
+            return
+        is_cold = any(unit.tier is Tier.COLD for unit in units)
         count = 0 if is_cold else await self._count_warm_conflicts(read)
-        if is_cold or (count and self._threads.can_open_stores):  # or the warning may count a resolved conflict
-            return await self._threads.read(lambda stores, _: _count_open_conflicts(stores, read))
-        return count
+        if is_cold or (count and self._threads.can_open_stores):  # only the ledger knows the resolved conflicts
+            await self._threads.read(lambda stores, _: _require_no_open_conflict(stores, read))
+        elif count:
+            name = read.dataset.name
+            raise errors.DocumentConflict("read", name, conflict_cause(count), conflict_hint(name))
 
     async def _add_late_ids(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
         """Add hot documents that have no time, or a time in a moved range, to the candidates for conflicts.
@@ -204,9 +250,17 @@ class DocumentReader:
             versions = []
             for store, collection in (self._collection_for(read.dataset, tier) for tier in (Tier.WARM, Tier.HOT)):
                 documents = await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds)
-                versions.append({sort_key(doc["_id"]): pack_documents([doc]) for doc in documents})
+                versions.append({sort_key(doc["_id"]): doc for doc in documents})
             warm, hot = versions
-            count += sum(is_conflict(read.dataset.late, hot[key], warm[key]) for key in hot.keys() & warm.keys())
+            record_ids = []
+            for key in hot.keys() & warm.keys():
+                packed = pack_documents([hot[key]])
+                if packed != pack_documents([warm[key]]) and not read.is_unsettled(warm[key]):
+                    record_ids.append(write_records.replacement_id(read.dataset.hot_collection, packed))
+            if record_ids:
+                where = {"_id": {"$in": record_ids}}
+                replacements = await self._hot.find(write_records.COLLECTION, where, seconds=read.seconds)
+                count += len(record_ids) - len(replacements)
         return count
 
     async def _find(self, read: _DocumentRead, tier: Tier, where: dict[str, Any]) -> list[Document]:
@@ -251,6 +305,8 @@ class DocumentReader:
         newer_ids = {sort_key(doc["_id"]): doc["_id"] for doc in await self._find_versions(read, Tier.HOT, documents)}
         read.corrected |= newer_ids
         read.replaced += [doc_id for key, doc_id in newer_ids.items() if key not in read.found]
+        if read.unsettled:
+            documents = [doc for doc in documents if not read.is_unsettled(doc)]
         return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids] if newer_ids else list(documents)
 
     async def _drop_if_in_warm(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
@@ -271,6 +327,7 @@ class DocumentReader:
         match = partial(self._hot.match, dataset.name, seconds=read.seconds, collation=read.collation)
         fields = top_fields(dataset, request.columns)
         span = (request.begin, request.end)
+        stores = request.adapt_stores(stores, dataset)
         with closing(query.read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
@@ -283,9 +340,9 @@ class DocumentReader:
                     read.add(wait(self._drop_if_in_warm(read, wait(self._drop_if_in_hot(read, documents)))))
 
 
-def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
-    finder = lifecycle_documents.ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
-    return len(finder.conflicting_keys(list(map(corrections.raw_id, read.corrected.values()))))
+def _require_no_open_conflict(stores: Stores, read: _DocumentRead) -> None:
+    keys = list(map(corrections.raw_id, read.corrected.values()))
+    lifecycle_documents.require_no_conflict_among(stores, read.dataset, keys, [(read.request.begin, read.request.end)])
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:

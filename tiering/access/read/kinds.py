@@ -127,7 +127,9 @@ class TableRanges(RangeSource):
             {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
             request.newest_first,
             request.limit,
+            partial(server.rank, shape.by_name[dataset.time_column], is_time=True),
         )
+        stores = request.adapt_stores(stores, dataset)
         return query.read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
 
     async def _types(self, dataset: Dataset, declared: dict[str, str]) -> Sequence[ColumnType]:

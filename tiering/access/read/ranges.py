@@ -7,12 +7,16 @@ from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from hashlib import sha256
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
 from tiering.access.codec import encode
 from tiering.access.directory import UnitLocation
-from tiering.model import Tier
+from tiering.model import Dataset, Tier
+from tiering.model.unfinished import Staleness
+
+if TYPE_CHECKING:
+    from tiering.stores.opening import Stores
 
 ATTEMPTS_MAX = 4
 """How often a time range is read before giving up. An attempt fails if its data moves during the read."""
@@ -30,6 +34,7 @@ class RangeQuery:
         columns: The columns to return, or empty for all columns.
         newest_first: Whether the whole order is reversed.
         limit: The maximum number of rows, applied after sorting, or 0 for no limit.
+        is_for_delete: Whether a delete is searching. It may read the rows that an unfinished delete has left.
     """
 
     dataset: str
@@ -39,6 +44,11 @@ class RangeQuery:
     columns: tuple[str, ...] = ()
     newest_first: bool = False
     limit: int = 0
+    is_for_delete: bool = False
+
+    def adapt_stores(self, stores: Stores, dataset: Dataset) -> Stores:
+        """Return the clients with which the query engine reads this range."""
+        return stores.tolerating(dataset, Staleness.DELETE) if self.is_for_delete else stores
 
     @property
     def digest(self) -> str:

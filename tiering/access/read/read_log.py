@@ -65,7 +65,7 @@ class ReadLog:
         if key.kind.name in SHARED_KINDS and reader is not None:
             if key.kind is not SUMMARY:
                 self.symbol_reads[key.parts[0]] = self.symbol_reads.get(key.parts[0], 0) + 1
-            pair = (key.text, reader)
+            pair = (key.kind.key(*key.parts).text, reader)  # without a version (versioned_keys.py)
             counts = self._counts
             if pair in counts or len(counts) < PAIRS_MAX:
                 counts[pair] = counts.get(pair, 0) + 1

@@ -7,6 +7,7 @@ a handle for the result (a ticket).
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
@@ -45,15 +46,14 @@ Lake = Literal["ticket", "direct", "never"]
 """How a read gets rows from the cold tier: "ticket", "direct" or "never".
 
 "ticket" uses a background read, which identical reads share and which waits for a restore from deep archive. "direct"
-is for results that will be cached: such a read must not join one that started before a write, and it requests no
-restore.
+is for results that will be cached, and requests no restore.
 """
 
 
 class RangeReader:
     """Reads time ranges from any tier. Bound to one event loop.
 
-    `postgres` and `mongo` are each a pair of the hot and the warm database.
+    `postgres` and `mongo` are each a pair of the hot and the warm database. `flush` is as for `TicketedReads`.
     """
 
     def __init__(
@@ -66,6 +66,7 @@ class RangeReader:
         cache: CacheClient,
         budgets: Budgets,
         calls: CallCounter,
+        flush: Callable[[str], Awaitable[None]],
     ) -> None:
         self._directory = directory
         self._budgets = budgets
@@ -76,7 +77,7 @@ class RangeReader:
         self._mongo = mongo
         self._threads = threads
         self._cold = ColdReader(directory, self._source_of, self._reconciled, budgets.cold)
-        self.tickets = TicketedReads(self._cold, cache)
+        self.tickets = TicketedReads(self._cold, cache, flush)
         self._warned: set[str] = set()
 
     async def read(
@@ -131,7 +132,7 @@ class RangeReader:
         """Read one part of a time range, from the databases if possible and otherwise with the cold reader."""
         request = step.request
         seconds = _choose_timeout(budget, self._budgets.warm, lake)
-        if not step.is_cold:
+        if not (step.is_cold or request.is_for_delete):  # the views refuse the rows of an unfinished delete
             try:
                 with self._calls.time_call("warm"):
                     await self._reconciled.require_reconciled(dataset, request.begin, request.end, seconds)
@@ -152,7 +153,7 @@ class RangeReader:
                     log.warning("columns changed; reads are slower until `tiering install` dataset=%s", dataset.name)
         with self._calls.time_call("cold"):
             seconds = _choose_timeout(budget, self._budgets.cold, lake)
-            if step.is_cold and lake == "ticket":
+            if step.is_cold and lake == "ticket" and not request.is_for_delete:
                 stored = await self.tickets.fetch(request).stored(seconds)
             else:
                 stored = await self._read_directly(request, seconds)

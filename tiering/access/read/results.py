@@ -72,15 +72,3 @@ def convert_records(records: Sequence[Any], names: Sequence[str], form: ResultFo
 def to_form(result: Any, form: ResultForm) -> Any:
     """Convert an Arrow table to a DataFrame if that is the form. Return any other result unchanged."""
     return arrow_results.to_data_frame(result) if form == "pandas" else result
-
-
-def to_cacheable(result: Any, form: ResultForm) -> Any:
-    """Return rows or an Arrow table as a value that the cache can hold."""
-    return result if form == "rows" else arrow_results.to_ipc_stream(result)
-
-
-def from_cacheable(content: Any, form: ResultForm, subject: str) -> Any:
-    """Convert a value produced by `to_cacheable` back to dicts, an Arrow table or a DataFrame."""
-    if form == "rows":
-        return list(map(dict, content))
-    return to_form(arrow_results.from_ipc_stream(content, subject), form)

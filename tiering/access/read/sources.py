@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.access.directory import DatasetDirectory
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.freshness import realised_volatility
-from tiering.access.plan.keys import Key, market_of
+from tiering.access.plan.keys import SENTIMENT_SPANS, Key, market_of
 from tiering.access.read.ranges import RangeQuery, make_range
 from tiering.access.read.reader import RangeReader
 from tiering.access.stores.mongo import AsyncMongoDatabase
@@ -33,7 +33,6 @@ BARS = 21
 
 MINUTES_A_YEAR = 252 * 240
 NEWS_MAX = 200
-SPANS = {"1h": timedelta(hours=1), "4h": timedelta(hours=4), "1d": timedelta(days=1), "7d": timedelta(days=7)}
 
 ABSENT_MAX = 10_000
 """How many keys without a warm or cold row are remembered."""
@@ -176,7 +175,7 @@ class CacheLoaders:
 
     async def _load_ohlcv(self, key: Key, seconds: float) -> dict[str, Any] | None:
         """Return the bars of one exchange day, from any tier."""
-        rows = await self._symbol_rows("market_bars", *_day_bounds(key), key, seconds)
+        rows = await self._symbol_rows("market_bars", *day_bounds(key), key, seconds)
         return {"columns": list(rows[0]), "rows": [list(row.values()) for row in rows]} if rows else None
 
     async def _symbol_rows(
@@ -196,7 +195,8 @@ class CacheLoaders:
         since = datetime.now(UTC) - RECENT
         units = await self._directory.locations("market_bars", since, LATEST, seconds)
         moved_bars: list[Any] = []
-        if any(unit.tier is Tier.COLD for unit in units):
+        # The view of a separate warm database cannot see a migration of the table.
+        if any(unit.tier is Tier.COLD or self._warm is not self._hot for unit in units):
             moved_bars = await self._read(
                 make_range("market_bars", since, units[-1].end, where, _SUMMED, False, 0), seconds
             )
@@ -221,11 +221,10 @@ class CacheLoaders:
         return sessions[0] if sessions else None
 
     async def _load_sentiment(self, key: Key, seconds: float) -> dict[str, Any] | None:
-        span = SPANS.get(key.part("timeframe"))
+        span = SENTIMENT_SPANS.get(key.part("timeframe"))
         if span is None:
-            raise errors.PermanentError(
-                "read", key.text, "there is no such timeframe", f"Use one of these timeframes: {', '.join(SPANS)}."
-            )
+            hint = f"Use one of these timeframes: {', '.join(SENTIMENT_SPANS)}."
+            raise errors.PermanentError("read", key.text, "there is no such timeframe", hint)
         end = datetime.now(UTC)
         rows = await self._symbol_rows("social_sentiment", end - span, end, key, seconds)
         if not rows:
@@ -235,7 +234,7 @@ class CacheLoaders:
         return {"score": mean, "posts": int(sum(weights)), "until": end}
 
     async def _load_news(self, key: Key, seconds: float) -> list[dict[str, Any]] | None:
-        return await self._symbol_rows("news", *_day_bounds(key), key, seconds, NEWS_MAX) or None
+        return await self._symbol_rows("news", *day_bounds(key), key, seconds, NEWS_MAX) or None
 
     async def _load_watchlist(self, key: Key, seconds: float) -> list[Any] | None:
         settings = await self._load_prefs(key, seconds)
@@ -251,7 +250,7 @@ class CacheLoaders:
         return dict(rows[0][0]) if rows else None
 
 
-def _day_bounds(key: Key) -> tuple[datetime, datetime]:
+def day_bounds(key: Key) -> tuple[datetime, datetime]:
     """Return the start and end of a key's date at its exchange. Raises PermanentError for an invalid date."""
     try:
         midnight = datetime.fromisoformat(key.part("date"))

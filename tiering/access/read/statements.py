@@ -14,7 +14,7 @@ from tiering.access.read.ranges import RangeQuery
 from tiering.access.stores.postgres import quote_name
 from tiering.model import Dataset
 from tiering.model.table_time import time_axis
-from tiering.stores.ledger.reader_sql import GIVEN_BACK, HAS_UNIT
+from tiering.stores.ledger.reader_sql import GIVEN_BACK, HAS_NEW_MIGRATION, HAS_UNIT, TABLE_STATE
 
 
 def bindable_values(column: ColumnType, accepted: Sequence[Any]) -> list[Any]:
@@ -76,9 +76,7 @@ class SelectBuilder(StatementParameters):
         self._rows_max = rows_max
         self._found_rows = ""
         (time,) = shape.column_types([dataset.time_column])
-        self._time = quote_name(time.name)
-        if time.own_collation:  # a function's result lacks it, and would put an undated ULID into a second range
-            self._time += f" COLLATE {time.own_collation}"
+        self._time = time.collate(quote_name(time.name))  # a separate warm database does not declare it
         self._within = time_axis(dataset).between_parameters_sql(self._time, time.base, request.end)
 
     def condition(self, where: Sequence[tuple[str, tuple[Any, ...]]]) -> str:
@@ -120,6 +118,22 @@ class SelectBuilder(StatementParameters):
         """Return a SQL condition that is true if the hot table's columns differ from the cached TableShape."""
         current = SIGNATURE.format(self.add(hot_table(self._dataset), "text"))
         return f"{current} IS DISTINCT FROM {self.add(self._shape.signature, 'text')}"
+
+    def is_rewritten(self) -> str:
+        """Return a SQL condition that is true if the hot table's state differs from the cached TableShape."""
+        current = TABLE_STATE.format(self.add(hot_table(self._dataset), "text"))
+        return f"{current} IS DISTINCT FROM {self.add(self._shape.table_state, 'text')}"
+
+    def refuse_new_migration(self) -> str:
+        """Return a SQL condition for a separate warm database. It fails as an outdated view does if the range has moved
+        rows that may have missed a migration, and is false otherwise.
+        """
+        has_migration = HAS_NEW_MIGRATION.format(
+            dataset=self.add(self._dataset.name, "text"), table_state=self.add(self._shape.table_state, "text")
+        )
+        # A constant argument would let the planner call the function even if the condition is false.
+        return f"""EXISTS (SELECT FROM (SELECT 'the table was migrated' AS cause WHERE {self.has_unit("true")}
+                                        AND {has_migration} OFFSET 0) m WHERE live.refuse_outdated(cause, ''))"""
 
     def has_rows(self, table: str, condition: str) -> str:
         """Return a SQL test for a row in the time range that meets `condition`. `table` must be quoted."""

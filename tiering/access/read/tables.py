@@ -31,6 +31,7 @@ from tiering.access.read.statements import SelectBuilder
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.access.stores.replicas import ReadReplicas
 from tiering.model import Dataset, Tier
+from tiering.model.table_time import time_axis
 
 VIEW_SECONDS = 60.0
 """How long to read from the view `live.<dataset>` after a call of `live.<dataset>_within` has failed."""
@@ -48,7 +49,7 @@ Row = tuple[Any, ...]
 
 
 class OutdatedViewError(Exception):
-    """The `live` view lacks a change of the hot table's columns, so only the query engine can read the range."""
+    """The `live` view lacks a change of the hot table or its columns, so only the query engine can read the range."""
 
 
 class UndecodedRowError(Exception):
@@ -294,13 +295,14 @@ class TableReadPath:
         rows = select.rows_query(
             select.live_relation(since), with_match, select.condition(by_key), 0 if non_key else request.limit
         )
-        hot = await read.fetch(self._hot_source(read), select.guarded_query([select.is_altered()], rows))
+        checks = [select.is_altered(), select.is_rewritten()]
+        hot = await read.fetch(self._hot_source(read), select.guarded_query(checks, rows))
         select = read.select()
         limit = request.limit and request.limit + sum(not row[-1] for row in hot)
         rows = select.rows_query(
             select.live_relation(since), [*select_list, "true"], select.condition(request.where), limit
         )
-        checks = [select.has_unexpected_unit(since), select.has_returned_rows(position)]
+        checks = [select.has_unexpected_unit(since), select.has_returned_rows(position), select.refuse_new_migration()]
         return await self._merge_rows(read, hot, await read.fetch(self._warm, select.guarded_query(checks, rows)))
 
     async def _merge_rows(self, read: _TableRead, hot: list[Row], warm: list[Row]) -> list[Row]:
@@ -311,7 +313,7 @@ class TableReadPath:
         width = len(read.columns)
         rows = [*warm, *hot]
         if hot and warm:
-            parts: list[Sequence[Any]] = [[row[width] for row in rows]]
+            parts: list[Sequence[Any]] = [await self._sortable_times(read, [row[width] for row in rows])]
             for index, key in enumerate(read.shape.tie_breakers(read.dataset), width + 1):
                 values = [row[index] for row in rows]
                 if not key.sorts_like_python:
@@ -322,11 +324,24 @@ class TableReadPath:
             rows = [row for _, row in sorted(by_key.items(), key=itemgetter(0), reverse=read.request.newest_first)]
         return [row[:width] for row in rows if row[-1]][: read.request.limit or None]
 
+    async def _sortable_times(self, read: _TableRead, times: list[Any]) -> list[Any]:
+        """Replace the values of a ULID column by their ranks if it has other text, whose order is the collation's."""
+        alphabet = time_axis(read.dataset).alphabet
+        if not alphabet or not any(text.lstrip(alphabet) for text in times):
+            return times
+        column = read.shape.by_name[read.dataset.time_column]
+        ranks = await rank_values(self._hot, column, times, read.seconds, is_time=True)
+        return [ranks[text] for text in times]
+
 
 async def rank_values(
-    database: AsyncPostgres, column: ColumnType, texts: Sequence[str], seconds: float
+    database: AsyncPostgres, column: ColumnType, texts: Sequence[str], seconds: float, *, is_time: bool = False
 ) -> dict[str, int]:
-    """Return the sort rank of each text value, as PostgreSQL orders the column's type. Equal values share a rank."""
-    order = column.sort_expression(f"t::{column.cast_type}")
+    """Return the sort rank of each text value, as PostgreSQL orders the column's type. Equal values share a rank.
+
+    A time column is sorted by its collation, as its index is.
+    """
+    value = f"t::{column.cast_type}"
+    order = column.collate(value) if is_time else column.sort_expression(value)
     statement = f"SELECT t, dense_rank() OVER (ORDER BY {order}) FROM unnest($1::text[]) t"
     return {row[0]: row[1] for row in await database.fetch(statement, texts, seconds=seconds, subject=column.name)}

@@ -61,9 +61,9 @@ class TextInterpreter:
             lambda stored: self._fetch(column, statement, stored, *parameters.values[1:]),
         )
 
-    def rank(self, column: ColumnType, texts: Sequence[str]) -> dict[str, int]:
+    def rank(self, column: ColumnType, texts: Sequence[str], *, is_time: bool = False) -> dict[str, int]:
         """Return the rank of each text value in PostgreSQL's sort order for the column."""
-        return dict(self.wait(rank_values(self.database, column, texts, self.seconds)))
+        return dict(self.wait(rank_values(self.database, column, texts, self.seconds, is_time=is_time)))
 
     def parsed(self, column: ColumnType, texts: Sequence[str | None], cast: str = "") -> list[Any]:
         """Have PostgreSQL parse these texts as the column's type, and return the resulting Python values."""

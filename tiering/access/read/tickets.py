@@ -2,8 +2,10 @@
 
 A caller can await the ticket, register a callback, or subscribe to its Redis channel. The ticket's status, and a result
 of up to ANSWER_BYTES, stay in the cache for an hour, so other processes can fetch them by ticket ID. For rows in S3
-Glacier Deep Archive, a restore is requested, and the ticket reports the expected time and keeps retrying. Identical
-concurrent queries share one ticket.
+Glacier Deep Archive, a restore is requested, and the ticket reports the expected time and keeps retrying.
+
+Identical queries share a ticket only until its read begins, because that read can miss a later write. They run one at a
+time, so all callers that arrive during one read share the next.
 
 The reading itself is implemented in cold.py.
 """
@@ -14,11 +16,12 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from tiering import errors
 from tiering.access import extras
@@ -145,39 +148,54 @@ class Ticket:
 
 
 class TicketedReads:
-    """Runs cold reads in the background and tracks each with a Ticket. Bound to one event loop."""
+    """Runs cold reads in the background and tracks each with a Ticket. Bound to one event loop.
 
-    def __init__(self, cold: ColdReader, cache: CacheClient) -> None:
+    `flush` waits until the client's buffered writes to a dataset can be read.
+    """
+
+    def __init__(self, cold: ColdReader, cache: CacheClient, flush: Callable[[str], Awaitable[None]]) -> None:
         self._cold = cold
         self._cache = cache
-        self._open: dict[str, Ticket] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._flush = flush
+        self._joinable: dict[str, Ticket] = {}
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._tasks: dict[asyncio.Task[None], Ticket] = {}
 
     def fetch(self, request: RangeQuery) -> Ticket:
-        """Start reading a range from all tiers, or return the ticket of an identical read in progress."""
+        """Start reading a range from all tiers, or return the ticket of an identical read that has not begun."""
         extras.COLD.require("read", request.dataset)
-        ticket = self._open.get(request.digest)
+        ticket = self._joinable.get(request.digest)
         if ticket is None:
-            ticket = self._open[request.digest] = Ticket(secrets.token_hex(8), self._cold)
+            ticket = self._joinable[request.digest] = Ticket(secrets.token_hex(8), self._cold)
             task = asyncio.get_running_loop().create_task(self._resolve_ticket(ticket, request))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks[task] = ticket
+            task.add_done_callback(self._tasks.pop)
         return ticket
+
+    async def _read(self, ticket: Ticket, request: RangeQuery) -> pa.Table:
+        """Read a range after any identical read has ended, and repeat that until it is restored from deep archive."""
+        while True:
+            try:
+                async with self._turns.setdefault(request.digest, asyncio.Lock()):
+                    self._stop_sharing(ticket, request)
+                    await self._flush(request.dataset)
+                    return await self._cold.read(request)
+            except errors.InDeepArchive as exc:
+                self._joinable.setdefault(request.digest, ticket)  # it will read again
+                status = TicketStatus(TicketState.ARCHIVED, exc.ready_about)
+                ticket.note(status)
+                await self._publish(ticket, status)
+                wait_seconds = (exc.ready_about - datetime.now(UTC)).total_seconds() if exc.ready_about else 60.0
+                await asyncio.sleep(min(max(wait_seconds, 1.0), RETRY_SECONDS_MAX))
+
+    def _stop_sharing(self, ticket: Ticket, request: RangeQuery) -> None:
+        if self._joinable.get(request.digest) is ticket:
+            del self._joinable[request.digest]
 
     async def _resolve_ticket(self, ticket: Ticket, request: RangeQuery) -> None:
         try:
             await self._publish(ticket, TicketStatus(TicketState.WORKING))
-            while True:
-                try:
-                    table = await self._cold.read(request)
-                except errors.InDeepArchive as exc:
-                    status = TicketStatus(TicketState.ARCHIVED, exc.ready_about)
-                    ticket.note(status)
-                    await self._publish(ticket, status)
-                    wait_seconds = (exc.ready_about - datetime.now(UTC)).total_seconds() if exc.ready_about else 60.0
-                    await asyncio.sleep(min(max(wait_seconds, 1.0), RETRY_SECONDS_MAX))
-                    continue
-                break
+            table = await self._read(ticket, request)
             await self._cache_result(ticket, table)
             status = TicketStatus(TicketState.READY, row_count=table.num_rows)
             await self._publish(ticket, status)
@@ -194,7 +212,7 @@ class TicketedReads:
             if not is_expected:
                 raise  # the event loop logs it, even if nobody waits
         finally:
-            self._open.pop(request.digest, None)
+            self._stop_sharing(ticket, request)
 
     async def _publish(self, ticket: Ticket, status: TicketStatus) -> None:
         """Store and publish the status for other processes. Without Redis, awaiting and callbacks still work."""
@@ -246,9 +264,8 @@ class TicketedReads:
 
     def close(self) -> None:
         """Fail all open tickets. A query that is already running in a thread runs to completion."""
-        for task in list(self._tasks):
+        for task, ticket in list(self._tasks.items()):
             task.cancel()
-        for ticket in self._open.values():
             error = errors.StoreUnavailable(
                 "read", ticket.id, "the client is closed", "Keep the client open until its reads have finished."
             )

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from bson import raw_bson
 
     from tiering.stores.mongo import errors as mongo_errors
+    from tiering.stores.mongo import write_records
 else:
+    write_records = extras.DOCUMENTS.module("tiering.stores.mongo.write_records")
     bson = extras.DOCUMENTS.module("bson")
     pymongo = extras.DOCUMENTS.module("pymongo")
     raw_bson = extras.DOCUMENTS.module("bson.raw_bson")
@@ -182,6 +184,16 @@ class AsyncMongoDatabase:
             )
 
         await self._run(write, seconds, "write", collection)
+
+    async def record_replacements(
+        self, collection: str, documents: Sequence[Mapping[str, Any]], *, seconds: float
+    ) -> None:
+        """Record that these documents are meant to replace their moved versions. Call this before writing them."""
+        packed = [pack_documents([document]) for document in documents]
+        updates = write_records.replacement_updates(collection, packed)
+        if requests := [pymongo.UpdateOne(where, update, upsert=True) for where, update in updates]:
+            records = write_records.COLLECTION
+            await self._run(lambda: self._collection(records).bulk_write(requests), seconds, "write", collection)
 
     async def swap(
         self, collection: str, swaps: Sequence[tuple[dict[str, Any] | None, dict[str, Any]]], *, seconds: float

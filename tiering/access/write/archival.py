@@ -99,6 +99,7 @@ class ArchivalWriter:
                 )
             )
         finally:
+            self._directory.invalidate_locations()  # the next read may come before the ledger's notification
             for lines in _copy_lines(shape, names, rows):
                 await self._cache.forget(affected_key_texts(dataset, shape.row_keys, names, lines))
 

@@ -4,7 +4,8 @@ A write is acknowledged as soon as it is in the journal. A batch is flushed at B
 The database stores the journal's position in the same transaction as the rows, so no acknowledged row is lost or
 duplicated after `kill -9` of this process, Redis or PostgreSQL (flushing.py). If the database falls behind, writers
 wait. The writes in one journal keep their order. An unbuffered write first waits until any buffered rows with the same
-keys have been flushed. The journals of dead processes are replayed at the start and every minute (replay.py).
+keys have been flushed, and a read waits for those that can change its result. The journals of dead processes are
+replayed at the start and every minute (replay.py).
 
 Concurrent writes are combined into one journal record, so 1,000 single-row calls cost little more than one call with
 1,000 rows.
@@ -16,7 +17,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -78,6 +79,7 @@ class WriteBehind:
         self._held: list[WriteJournal] = []
         self._turns: dict[tuple[str, tuple[str, ...]], WriteBatch] = {}
         self._waiting: deque[JournalRecord] = deque()
+        self._last_batch: Sequence[JournalRecord] = ()
         self._waiting_rows = self._waiting_bytes = 0
         self._wake = asyncio.Event()
         self._has_capacity = asyncio.Event()
@@ -303,6 +305,7 @@ class WriteBehind:
         records = first_batch(self._waiting)
         self._update_metrics()
         await self._flushing.put(source, records)
+        self._last_batch = records
         for record in records:
             self._waiting.popleft()
             self._waiting_rows -= record.count
@@ -359,6 +362,39 @@ class WriteBehind:
             return False
         self._reported_count = self._source.rejected_count if self._source else 0
         return self._reported_count == reported_count
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a read could miss a row that was acknowledged."""
+        return bool(self._waiting) or self._flushing.is_invalidating
+
+    async def wait_until_readable(self, dataset: str, seconds: float, cache_keys: Collection[str] = ()) -> None:
+        """Flush the acknowledged rows of a dataset. With `cache_keys`, wait only for the rows that affect those keys.
+
+        Raises:
+            TimedOut: they were not flushed within `seconds`.
+        """
+        uninvalidated = self._last_batch if cache_keys and self._flushing.is_invalidating else ()
+        for record in reversed([*uninvalidated, *self._waiting]):
+            if record.dataset == dataset and (not cache_keys or await self._affects(record, cache_keys)):
+                break
+        else:
+            return
+        try:
+            async with asyncio.timeout(seconds):
+                await self._wait_until_flushed(record.number)
+                if cache_keys:
+                    await self._flushing.wait_for_cache()
+        except TimeoutError:
+            cause = f"this client's earlier analytical writes did not reach the database within {seconds:g} s"
+            hint = "Check that the database is up, and repeat the read. To wait longer, pass a larger `budget`."
+            raise errors.TimedOut("read", dataset, cause, hint) from None
+
+    async def _affects(self, record: JournalRecord, cache_keys: Collection[str]) -> bool:
+        if record.cache_keys is None:
+            affected = await self._flushing.affected_keys(record)
+            record.cache_keys = frozenset([None] if affected is None else affected)
+        return not record.cache_keys.isdisjoint((None, *cache_keys))
 
     async def write_after_backlog[Result](
         self, write: Writer[Result], dataset: Dataset, rows: Sequence[Row], seconds: float

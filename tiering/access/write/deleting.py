@@ -17,10 +17,12 @@ from tiering import errors
 from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
+from tiering.access.read.ranges import make_range
+from tiering.access.read.reader import RangeReader
 from tiering.corrections.plan import Deleted, SelectedKeys, Span, table_time
 from tiering.model import Dataset, Form
 from tiering.model.document_time import instant_of
-from tiering.model.table_time import has_wall_clock, on_clock, time_of
+from tiering.model.table_time import on_clock, time_of
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.postgres.copy_text import encode_rows
 
@@ -35,19 +37,20 @@ else:
 
 log = logging.getLogger(__name__)
 
-Read = Callable[..., Awaitable[Sequence[Mapping[str, Any]]]]
-"""The type of the method `Access.read`."""
-
 
 class Deleter:
     """Deletes rows from all tiers on behalf of the access client. Bound to one event loop."""
 
     def __init__(
-        self, blocking: StoreThreads, directory: DatasetDirectory, read: Read, flush: Callable[[float], Awaitable[bool]]
+        self,
+        blocking: StoreThreads,
+        directory: DatasetDirectory,
+        reader: RangeReader,
+        flush: Callable[[float], Awaitable[bool]],
     ) -> None:
         self._blocking = blocking
         self._directory = directory
-        self._read = read
+        self._reader = reader
         self._flush = flush
 
     async def delete(
@@ -123,10 +126,8 @@ class Deleter:
         time = dataset.time_column
         is_documents = dataset.form is Form.DOCUMENTS
         key = ("_id", time) if is_documents else dataset.key
-        if has_wall_clock(dataset):  # they are converted already
-            begin = begin.replace(tzinfo=None)
-            end = end.replace(tzinfo=None)
-        rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
+        request = make_range(dataset.name, begin, end, where, (*key, time), newest_first=False, limit=0)
+        rows = await self._reader.read(replace(request, is_for_delete=True), budget=seconds)
         if is_documents:
             return ((corrections.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
         if dataset.time_format.is_key and (begin, end) != (EARLIEST, LATEST):

@@ -132,6 +132,11 @@ class JournalFlusher:
         source.outdated.clear()
         source.listed.clear()
 
+    @property
+    def is_invalidating(self) -> bool:
+        """Whether the cache may still have old values of the last batch that was written."""
+        return bool(self._forgetting)
+
     async def wait_for_cache(self) -> None:
         """Wait until the cache keys of the rows that have been written are invalidated."""
         if self._forgetting:
@@ -149,7 +154,7 @@ class JournalFlusher:
             affected: list[set[str] | None] = [set(outdated)]
             for part in parts:
                 with suppress(errors.NotFound, errors.MissingExtra):
-                    affected.append(await self._affected_keys(part))
+                    affected.append(await self.affected_keys(part))
             # None means that a record's keys are unknown, so the whole cache is invalidated.
             if None in affected:
                 await self._invalidator.forget(None)
@@ -158,7 +163,8 @@ class JournalFlusher:
 
         await with_retries(attempt)
 
-    async def _affected_keys(self, part: JournalRecord) -> set[str] | None:
+    async def affected_keys(self, part: JournalRecord) -> set[str] | None:
+        """Return the cache keys that a record's rows invalidate, or None if they are unknown."""
         dataset = self._directory.dataset(part.dataset)
         if not part.columns:
             return {key.text for document in part.rows() for key in affected_keys(dataset, document)}
@@ -242,6 +248,7 @@ class JournalFlusher:
         documents = part.rows()
         collection = dataset.hot_collection
         source.outdated |= {key.text for key in await self._replaced.keys_of(dataset, documents, FLUSH_SECONDS)}
+        await self._replaced.announce(dataset, documents, FLUSH_SECONDS)
         if source.own is None:
             if kept := [documents[place] for place in await self._sift(source, part, {})]:
                 await self._documents.put(collection, kept, seconds=FLUSH_SECONDS, may_exist=False)

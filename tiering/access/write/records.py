@@ -10,6 +10,7 @@ from tiering.access.codec import decode, encode
 from tiering.access.plan.replay import WriteOrigin
 from tiering.access.stores.mongo import pack_documents, unpack_documents
 from tiering.stores.postgres.copy_text import decode_columns, select_lines
+from tiering.upgrade.readers import client_journal
 
 BATCH_ROWS_MAX = 10_000
 BATCH_BYTES_MAX = 8 << 20
@@ -26,6 +27,7 @@ class JournalRecord:
         origins: For each row, when it was written and which stored version it replaces.
         arrived_at: When the record reached the journal, by the monotonic clock.
         identities: The rows' primary keys in comparable form, computed on first use. See `RowVersions.identify`.
+        cache_keys: The cache keys that the rows invalidate, computed on first use. None among them stands for all.
     """
 
     dataset: str
@@ -35,6 +37,7 @@ class JournalRecord:
     number: int = 0
     arrived_at: float = 0.0
     identities: frozenset[object] | None = field(default=None, init=False)
+    cache_keys: frozenset[str | None] | None = field(default=None, init=False)
 
     @property
     def count(self) -> int:
@@ -71,12 +74,9 @@ def encode_record(record: JournalRecord, versions: list[int] | None) -> bytes:
 
 
 def decode_record(number: int, payload: bytes, modified_at: float, position: int) -> JournalRecord:
-    """Decode a journal record.
-
-    Records in the older format 2 have no WriteOrigin, so `modified_at` and `position` are used in its place.
-    """
-    dataset, columns, count, body, *origin = decode(payload)
-    written_at, flushed, versions = origin or (modified_at, position, None)
+    """Decode a record of a journal that was last modified at `modified_at`, and is flushed up to `position`."""
+    fields = client_journal.convert_payload(decode(payload), modified_at, position)
+    dataset, columns, count, body, written_at, flushed, versions = fields
     origins = [WriteOrigin(written_at, flushed, version) for version in versions or [None] * count]
     return JournalRecord(dataset, tuple(columns), body, origins, number)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 
 from tiering import errors
 from tiering.access.invalidation import KEY_INPUTS, LISTED_DOCUMENTS, Row, affected_keys
@@ -14,7 +15,9 @@ from tiering.access.plan.keys import Key
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.model import Dataset
 from tiering.model.document_time import time_field
+from tiering.policy.spans import EARLIEST
 
+NEW_AGE_MAX = timedelta(hours=1)
 WARM_SECONDS = 0.5
 """The timeout for the warm database. It is short because a write needs that database only for this lookup."""
 
@@ -22,12 +25,29 @@ WARM_SECONDS = 0.5
 class ReplacedDocuments:
     """Looks up the stored documents that a write will replace, so that their cache keys can be invalidated.
 
-    Only the hot and warm tiers are searched. Finding a cold document by `_id` would take too long.
+    Only the hot and warm tiers are searched. read/versioned_keys.py covers the documents that are not found.
     """
 
     def __init__(self, hot: AsyncMongoDatabase, warm: AsyncMongoDatabase) -> None:
         self._hot = hot
         self._warm = warm
+
+    async def announce(self, dataset: Dataset, documents: Sequence[Row], seconds: float) -> None:
+        """Record that these documents replace any moved versions, which would otherwise be conflicts.
+
+        Recording every insert would double the writes, so this skips an ObjectId that was created just now, together
+        with its document's time.
+        """
+        if dataset.late == "replace" or not dataset.is_tiered:
+            return
+        field = time_field(dataset)
+        new_since = datetime.now(UTC) - NEW_AGE_MAX
+        old_documents = []
+        for document in documents:
+            created_at = getattr(document["_id"], "generation_time", EARLIEST)
+            if min(created_at, field.instant(field.value_in(document)) or EARLIEST) < new_since:
+                old_documents.append(document)
+        await self._hot.record_replacements(dataset.hot_collection, old_documents, seconds=seconds)
 
     async def keys_of(self, dataset: Dataset, documents: Sequence[Row], seconds: float) -> list[Key]:
         """Return the cache keys that depend on the currently stored versions of these documents.

@@ -11,16 +11,18 @@ fences cannot have been lost: within SAFE_SECONDS of step 1, on the same connect
 
 If Redis is unreachable, the writer makes all clients bypass the cache (stores/cache/trust.py). Only the first write of
 an outage waits a second for that. If the database times out, the outcome is unknown: the call raises TimedOut, and the
-fences stay until the server's statement timeout has passed.
+fences stay for as long as the write can still commit (unknown.py).
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -29,7 +31,7 @@ from tiering.access.codec import encode_row
 from tiering.access.directory import DatasetDirectory, TableShape, missing_key_error
 from tiering.access.invalidation import Row, affected_keys, row_key
 from tiering.access.metrics import ClientMetrics
-from tiering.access.plan.keys import Key
+from tiering.access.plan.keys import SENTIMENT, SUMMARY, VERSION, Key
 from tiering.access.read.by_key import KeyReader
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
@@ -39,6 +41,7 @@ from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres, quote
 from tiering.access.write.forgetting import CacheInvalidator
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import distinct_keys, group_by_columns
+from tiering.access.write.unknown import UnknownWrites
 from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import require_unambiguous
 from tiering.stores.postgres.time_settings import SET_DATABASE_TIMES
@@ -55,6 +58,9 @@ This is too short for a Redis server to die, be restarted or replaced, and let a
 DISTRUST_SECONDS = 7.0
 FENCED_MAX = 1000
 """The most cache keys that one `real_time` write may affect. Larger writes should use `analytical` mode."""
+
+_AGGREGATES = (SUMMARY, SENTIMENT, VERSION)
+"""The kinds of keys that do not count towards FENCED_MAX. A row has at most five."""
 
 Replacement = tuple[str, Callable[[bytes], bytes] | None, int]
 """What replaces a cache key's write marker: the key, a builder of its new value or None, and the TTL in ms."""
@@ -98,6 +104,7 @@ class WriteThrough:
         self._replaced = replaced
         self._metrics = metrics
         self._invalidator = CacheInvalidator(cache, trust, metrics)
+        self.unknown = UnknownWrites(hot)
         self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[TableShape | None, str]] = {}
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
@@ -132,7 +139,7 @@ class WriteThrough:
             row_keys = [row_key(dataset.name, key, row) for row in rows]
 
         other_keys = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
-        if len(row_keys) + len(other_keys) > FENCED_MAX:
+        if len(row_keys) + sum(k.kind not in _AGGREGATES for k in other_keys) > FENCED_MAX:
             hint = "Write smaller batches, or use mode='analytical'."
             raise errors.PermanentError(
                 "write", dataset.name, f"the write affects more than {FENCED_MAX} keys in the cache at once", hint
@@ -145,14 +152,18 @@ class WriteThrough:
         began = time.monotonic()
         # The statement may wait the whole budget for a connection, and only then run.
         fence_seconds = max(FENCE_SECONDS, seconds + STATEMENT_SECONDS + 1)
-        is_fenced = await self._fence([k.text for k in (*row_keys, *other_keys)], token, fence_seconds)
+        fence = partial(self._fence, [k.text for k in (*row_keys, *other_keys)], token)
+        is_fenced = await fence(fence_seconds)
 
+        backend_pids: list[int] = []
         try:
-            stored_rows = await self._store(dataset, shape, rows, seconds)
-        except errors.TieringError as exc:
-            # After a timeout or a lost connection the statement may still commit, so the fences stay.
-            if is_fenced and not isinstance(exc, errors.StoreUnavailable):
-                # The database rejected the rows, so nothing was written.
+            stored_rows = await self._store(dataset, shape, rows, seconds, backend_pids.append)
+        except errors.StoreUnavailable, asyncio.CancelledError:
+            if shape is None or backend_pids:  # otherwise no statement was sent
+                self.unknown.watch(fence, backend_pids[0] if backend_pids else None)
+            raise
+        except errors.TieringError:
+            if is_fenced:  # the database rejected the rows, so nothing was written
                 fenced_keys = dict.fromkeys((*row_keys, *other_keys))
                 await self._unfence([self._replacement(cache_key, None, epoch) for cache_key in fenced_keys], token)
             raise
@@ -217,26 +228,24 @@ class WriteThrough:
     # -- the database --------------------------------------------------------------------------------------
 
     async def _store(
-        self, dataset: Dataset, shape: TableShape | None, rows: Sequence[Row], seconds: float
+        self,
+        dataset: Dataset,
+        shape: TableShape | None,
+        rows: Sequence[Row],
+        seconds: float,
+        note_backend: Callable[[int], None],
     ) -> list[Row]:
+        """Upsert documents or rows. Return the rows as stored, except for those that a trigger suppressed."""
         if shape is None:
             pack_documents(rows)  # so that none is written if one cannot be encoded
+            await self._replaced.announce(dataset, rows, seconds)
             await self._documents.put(dataset.hot_collection, rows, seconds=seconds, may_exist=True)
             return []
-        return await self._insert(dataset, shape, rows, seconds)
-
-    async def _insert(self, dataset: Dataset, shape: TableShape, rows: Sequence[Row], seconds: float) -> list[Row]:
-        """Upsert rows and return them as stored, except for those that a trigger suppressed."""
-        if len(rows) == 1:
-            (statement,) = self._build_upserts(dataset.name, shape, rows)
-            stored_rows = await self._hot.run(
-                lambda connection: connection.fetch(*statement), seconds, "write", dataset.name
-            )
-            return list(map(dict, stored_rows))
-        groups = group_by_columns(dataset, shape, rows)
+        groups = [rows] if len(rows) == 1 else group_by_columns(dataset, shape, rows)
         statements = [statement for group in groups for statement in self._build_upserts(dataset.name, shape, group)]
 
         async def write(connection: AsyncConnection) -> list[Any]:
+            note_backend(connection.get_server_pid())
             async with connection.transaction() if len(statements) > 1 else nullcontext():
                 return [row for statement in statements for row in await connection.fetch(*statement)]
 

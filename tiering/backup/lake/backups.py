@@ -125,7 +125,9 @@ class LakeBackups(StoreBackups):
         result = upload_inventory(
             self.catalogue.vault, backup, _open_recorded_buckets(backup, endpoint), progress=request.progress
         )
-        return RestoreResult(f"{result}, as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}")
+        return RestoreResult(
+            f"{result}, as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}", omitted=backup.omitted
+        )
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:

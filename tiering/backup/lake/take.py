@@ -35,7 +35,7 @@ from tiering.backup.plan.source_inventory import describe_names, lacks_any
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
-from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
+from tiering.model.backup import OMITTED, Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.stores.ports import Bucket, ObjectStore
 from tiering.stores.postgres.connection import Postgres
@@ -127,6 +127,7 @@ def take_inventory(
         if uncopied_names := [f"{version.bucket}/{version.key}" for version in problems if version.is_current]:
             objects = plural(len(uncopied_names), "archived or unreadable object")
             facts["left_out"] = describe_names(objects, uncopied_names)
+            facts[OMITTED] = uncopied_names
         new_backup = Backup(
             backup_id=backup_id,
             store=StoreName.LAKE,

@@ -38,7 +38,7 @@ from tiering.backup.primary import confirm_primary
 from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.sources import sources_of
 from tiering.backup.stores.mongo import layout
-from tiering.backup.stores.mongo.expiry import RESUME_TTL
+from tiering.backup.stores.mongo.expiry import resume_ttl
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
 from tiering.embedded import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, TieringError, Unsupported
@@ -53,6 +53,7 @@ from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.mongo.server.position import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
+from tiering.upgrade.readers.secantusdb_oplog import read_dialect
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4
@@ -70,6 +71,7 @@ class MongoBackups(StoreBackups):
 
     Attributes:
         scratch_server: A context manager that starts an empty temporary server under a directory, and yields its URL.
+            The server must not run TTL indexes.
     """
 
     store = StoreName.MONGODB
@@ -124,7 +126,7 @@ class MongoBackups(StoreBackups):
         result = restore_server(
             self.catalogue, request.to, SecretStr(request.into), now=request.now, source=self.source,
             is_approved=request.is_approved, backup_id=request.backup_id, timeline=self.timeline,
-            is_side_copy=request.is_side_copy, holds_ttl=request.holds_ttl, progress=request.progress,
+            is_side_copy=request.is_side_copy, progress=request.progress,
         )  # fmt: skip
         documents = plural(result.documents, "document")
         entries = plural(result.entries, "oplog entry", "oplog entries")
@@ -132,8 +134,11 @@ class MongoBackups(StoreBackups):
             summary = f"{documents} from {result.backup_id}, which has no oplog"
         else:
             summary = f"{documents} as of {result.at}, from {result.backup_id} and {entries}"
-        remarks = _remarks_on(result, holds_ttl=request.holds_ttl)
-        return RestoreResult("; ".join([summary, "every document was read back", *remarks]))
+        remarks = _remarks_on(result, self.source)
+        backup = self.catalogue.entry(result.backup_id).backup
+        # A collection that the oplog has created in a format that cannot be restored is not in the backup's list.
+        omitted = (*backup.omitted, *sorted(set(result.left_out) - set(time_series_of(backup))))
+        return RestoreResult("; ".join([summary, "every document was read back", *remarks]), omitted=omitted)
 
     @override
     def backup_id_for(self, at: datetime, place: str) -> str:
@@ -152,7 +157,7 @@ class MongoBackups(StoreBackups):
                 replacement.require_space(server, backup)
         warnings = []
         if names := sorted({*present.time_series, *time_series_of(backup)}):
-            warnings.append(f"time series collections are neither restored nor changed: {', '.join(names)}.")
+            warnings.append(f"these time series collections are neither restored nor changed: {', '.join(names)}.")
         if not backup.facts.get("has_admin") and any(shape.database == ADMIN_DATABASE for shape in present.shapes):
             warnings.append(f"{backup.backup_id} lacks the database admin, whose collections stay as they are.")
         return warnings
@@ -189,9 +194,8 @@ class MongoBackups(StoreBackups):
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         with self.scratch_server(self.scratch_dir) as url:
             result = restore_server(
-                self.catalogue, self._recovery_target(at), url, now=at, source=self.source, holds_ttl=True,
-                is_scratch=True,
-            )  # fmt: skip
+                self.catalogue, self._recovery_target(at), url, now=at, source=self.source, is_scratch=True
+            )
             facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
             facts |= {"written_at": result.written_at, "backup_counts": result.backup_counts}
             backup = self.catalogue.entry(result.backup_id).backup
@@ -204,11 +208,7 @@ class MongoBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Report a defect if the number of documents has changed since the restore.
-
-        The count can change if the temporary server was restarted, because a restart turns MongoDB's TTL deletions back
-        on.
-        """
+        """Report a defect if the number of documents has changed since the restore, as it would if TTL indexes ran."""
         with MongoServer(restored.url, "restored MongoDB") as server:
             collections = [shape.namespace for shape in read_inventory(server).shapes if shape.kind == "collection"]
             count = sum(server.collection(namespace).count_documents({}) for namespace in collections)
@@ -306,7 +306,8 @@ class MongoBackups(StoreBackups):
     def make_primary(self, url: SecretStr) -> None:
         with MongoServer(url, self.source) as server:
             if (incarnation := server.incarnation()) and incarnation.is_side_copy:
-                primary = replace(incarnation, is_side_copy=False)
+                resume_ttl(server, incarnation.suspended_ttls)  # first, so that a retry still has the list
+                primary = replace(incarnation, is_side_copy=False, suspended_ttls=[])
                 server.record_incarnation(primary, note="it replaced the primary", now=datetime.now(UTC))
             if not standalone.lacks_oplog(server):
                 assign_incarnation(server, datetime.now(UTC))
@@ -370,20 +371,18 @@ def _describe_first_gap(backup: Backup, logs: Sequence[LogRange]) -> list[str]:
 def _describe_omissions(result: RestoredServer) -> Iterator[str]:
     yield "users, roles and server settings are not restored: the destination needs its own"
     if result.left_out:
-        yield f"NOT restored, because time series collections are not backed up: {', '.join(result.left_out)}"
+        yield f"NOT restored, because the backup lacks these time series collections: {', '.join(result.left_out)}"
 
 
-def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:
+def _remarks_on(result: RestoredServer, source: str) -> Iterator[str]:
     yield from _describe_omissions(result)
     if result.untouched:
         yield f"left as they were: {', '.join(result.untouched)}"
-    counts = ", ".join(f"{plural(count, 'document')} of {namespace}" for namespace, count in result.expiring.items())
-    if holds_ttl:
-        yield f"TTL expiry is paused until a restart, an election or `{RESUME_TTL}`"
-        if counts:
-            yield f"TTL expiry would delete {counts} within an hour"
-    elif counts:
-        yield f"WARNING: TTL expiry deletes {counts} within an hour; a restore with --hold-ttl keeps them"
+    if result.suspended_ttls:
+        yield (
+            f"this copy's {plural(result.suspended_ttls, 'TTL index', 'TTL indexes')} will delete nothing, until you "
+            f"make it production with `tiering backup mongodb --primary --source {source}`"
+        )
 
 
 @contextmanager
@@ -396,25 +395,16 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
         yield
     except (PermanentError, FingerprintMismatch) as exc:
         with MongoServer(url, "scratch") as server:
-            scratch = _product_name(server.read_server_info())
-            original = _product_name(backup.facts)
+            scratch = read_dialect(server.read_server_info()).product
+        original = read_dialect(backup.facts)
         # Subclasses such as NotFound name a cause that does not depend on the server's version.
-        if scratch == original or type(exc) not in (PermanentError, FingerprintMismatch):
+        if scratch == original.product or type(exc) not in (PermanentError, FingerprintMismatch):
             raise
         cause = (
-            f"the backup was taken from {original}, and {scratch} cannot store its data in the test restore: "
+            f"the backup was taken from {original.product}, and {scratch} cannot store its data in the test restore: "
             f"{exc.subject}: {exc.cause}"
         )
-        hint = "Take a new full backup." if "embedded" in backup.facts else _INSTALL_MONGOD
-        raise Unsupported("prove", backup.backup_id, cause, hint) from exc
-
-
-def _product_name(facts: Mapping[str, object]) -> str:
-    """Return the database product that a backup or server describes, such as "MongoDB 7" or "SecantusDB".
-
-    Earlier releases marked their backups of SecantusDB with the key `embedded`.
-    """
-    return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
+        raise Unsupported("prove", backup.backup_id, cause, original.remedy or _INSTALL_MONGOD) from exc
 
 
 def _check_heartbeats(url: SecretStr) -> int:

@@ -1,7 +1,7 @@
 """Detect an oplog archive that has two histories on one timeline.
 
-Releases before 0.9.0 started no timeline in a failover, and neither does a promotion that is forced by hand. The old
-and the new primary then archive overlapping ranges with different entries. Nothing says which entries have survived.
+A promotion that is forced by hand starts no timeline. The old and the new primary then archive overlapping ranges with
+different entries. Nothing says which entries have survived.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from tiering.errors import KeyMissing, NotFound
 from tiering.model.backup import Backup, LogRange
 from tiering.stores.mongo.server.entries import merge_entries
 from tiering.stores.mongo.server.position import OplogPosition
+from tiering.upgrade.readers.secantusdb_oplog import read_dialect
 
 MIXED = "the archived oplog mixes the histories of two primaries"
 
 
 def first_difference(parts: Sequence[tuple[LogRange, bytes]], backup: Backup) -> OplogPosition | None:
     """Return the first position after a backup that one range has, and another range that covers it lacks."""
-    # SecantusDB, the substitute of earlier releases, had no failovers, but could log a transaction late.
-    if len(parts) < 2 or "embedded" in backup.facts:
+    if len(parts) < 2 or not read_dialect(backup.facts).is_in_order:
         return None
     after = OplogPosition.parse(backup.ends)
     contents = []

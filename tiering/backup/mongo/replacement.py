@@ -15,7 +15,6 @@ from uuid import uuid4
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import with_outcome
 from tiering.backup.mongo.take import AWAITS_RESTORE
-from tiering.backup.stores.mongo.expiry import enable_ttl
 from tiering.backup.stores.mongo.namespaces import read_free_bytes
 from tiering.backup.stores.mongo.staging import (
     ABORT_COMMAND,
@@ -74,15 +73,15 @@ def require_space(server: MongoServer, backup: Backup) -> None:
 
 
 def require_free_names(namespaces: Collection[str], time_series: Collection[str]) -> None:
-    """Raise HeldError if the restore would replace a time series collection, because those are not backed up."""
+    """Raise HeldError if the restore would replace one of these time series collections, which must stay."""
     # MongoDB refuses two databases whose names differ only in case.
     spellings = {database.lower(): database for database, _ in map(split_namespace, namespaces)}
     for namespace in time_series:
         database = split_namespace(namespace)[0]
         if namespace in namespaces or spellings.get(database.lower(), database) != database:
             cause = (
-                "the restore would replace this time series collection or its database. Time series collections "
-                "are not backed up, so its data would be lost"
+                "the restore would replace this time series collection or its database. The backup lacks it, "
+                "so its data would be lost"
             )
             raise HeldError(
                 "restore", namespace, cause, "Restore into another server, or export the collection and then drop it."
@@ -141,18 +140,6 @@ def _end_after_failure(staged: StagedRestore) -> str:
         # may have created them again.
         staged.drop_collections("new")
     return f"to return the server's earlier data, run {ABORT_COMMAND}"
-
-
-@contextmanager
-def hold_ttl(server: MongoServer) -> Iterator[None]:
-    """Pause MongoDB's TTL deletions. They stay paused after the `with` block, unless the block raises an error."""
-    was_enabled = enable_ttl(server, False)
-    try:
-        yield
-    except BaseException:
-        with suppress(TieringError):
-            enable_ttl(server, was_enabled)
-        raise
 
 
 def incarnation_after_abort(catalogue: Catalogue, server: MongoServer, source: str) -> OplogHistoryId | None:

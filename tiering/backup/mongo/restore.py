@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from uuid import uuid4
@@ -30,7 +30,7 @@ from tiering.backup.mongo.take import AWAITS_RESTORE, collections_of, find_lost_
 from tiering.backup.mongo.timelines import consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.stores.mongo import layout
-from tiering.backup.stores.mongo.expiry import count_expiring
+from tiering.backup.stores.mongo.expiry import suspend_ttl
 from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle
@@ -44,7 +44,7 @@ from tiering.errors import (
 )
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, OplogHistoryId
+from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, OplogHistoryId, public_namespace
 from tiering.stores.mongo.server.entries import (
     affected_documents,
     is_command,
@@ -54,6 +54,7 @@ from tiering.stores.mongo.server.entries import (
 )
 from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.mongo.server.position import OplogPosition
+from tiering.upgrade.readers.secantusdb_oplog import read_dialect
 
 CAPS_VERSION_MIN = 6
 """The first MongoDB major version on which replay can lift the limits of capped collections.
@@ -119,9 +120,9 @@ class RestoredServer:
         at: The position of the last replayed oplog entry, or the end of the backup if none was replayed.
         written_at: When that entry was written, by the original server's clock.
         entries: The number of oplog entries that were replayed.
-        left_out: The original server's time series collections, which are not backed up and so were not restored.
+        left_out: The original server's time series collections that the backup lacks.
         untouched: The destination's own collections that were kept, because the backup cannot contain them.
-        expiring: For each collection, how many documents a TTL index will delete within an hour.
+        suspended_ttls: The number of TTL indexes that delete nothing, because the server is a side copy.
         backup_counts: For each collection, the number of documents at the end of the backup, plus the number that were
             deleted during the backup.
     """
@@ -134,7 +135,7 @@ class RestoredServer:
     entries: int
     left_out: tuple[str, ...]
     untouched: tuple[str, ...]
-    expiring: Mapping[str, int]
+    suspended_ttls: int
     backup_counts: Mapping[str, int]
 
 
@@ -149,7 +150,6 @@ def restore_server(
     backup_id: str | None = None,
     timeline: str = "",
     is_side_copy: bool = False,
-    holds_ttl: bool = False,
     is_scratch: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredServer:
@@ -159,7 +159,7 @@ def restore_server(
     starts from the newest backup that ends by the target.
 
     `is_approved` allows deleting the data on the server. `is_side_copy` marks the server as running beside production,
-    unless it has already been backed up as this source. `holds_ttl` pauses the server's TTL deletions. `is_scratch`
+    unless it has already been backed up as this source. A side copy's TTL indexes delete nothing. `is_scratch`
     means that the server is temporary, so the dump is verified while it is loaded instead of before.
 
     Raises:
@@ -177,49 +177,50 @@ def restore_server(
     with MongoServer(into, "restore") as server:
         incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
         rules = replay_rules(backup, server)
-        with (
-            replacement.stage_restore(server, backup, incarnation, now, is_approved=is_approved) as staged,
-            replacement.hold_ttl(server) if holds_ttl else nullcontext(),
-        ):
+        with replacement.stage_restore(server, backup, incarnation, now, is_approved=is_approved) as staged:
             replay = OplogReplay(server, staged.create_collection, rules)
             load_backup(catalogue, backup, replay, progress, verifies=is_scratch)
             backup_counts = {name: content.count + replay.deletions[name] for name, content in replay.contents.items()}
             _replay_and_compare(catalogue, plan, replay, progress)
-            # The count precedes the index builds, because a TTL index starts to delete as soon as it exists.
-            expiring = count_expiring(server, replay.contents)
+            # This precedes the index builds, because a TTL index starts to delete as soon as it exists.
+            suspended_ttls = suspend_ttl(server, replay.contents) if incarnation.is_side_copy else []
             progress(0, "indexes")
             _build_indexes(replay, backup)
 
             progress(0, "swap")
             present = read_inventory(server)
-            replacement.require_free_names(replay.contents, present.time_series)
+            # A time series collection that the backup lacks, or that cannot be read, stays as it is.
+            kept_series = {*present.time_series, *replay.time_series.intersection(present.namespaces)}
+            replacement.require_free_names(list(map(public_namespace, replay.contents)), kept_series)
             # `stage_restore` has already stopped the backups of a server that was empty.
             if server.incarnation() != replace(incarnation, is_restoring=True):
                 staged.stop_backups(incarnation, replacement.incarnation_after_abort(catalogue, server, source))
             # A backup without `admin` cannot replace the server's collections there, so those stay.
             old_shapes = [shape for shape in present.shapes if rules.has_admin or shape.database != ADMIN_DATABASE]
+            old_shapes = [shape for shape in old_shapes if public_namespace(shape.namespace) not in kept_series]
             staged.swap(old_shapes, replay.contents)
-            staged.commit(incarnation, f"restore of {source} to {plan.until} from {backup.backup_id}")
+            note = f"restore of {source} to {plan.until} from {backup.backup_id}"
+            staged.commit(replace(incarnation, suspended_ttls=suspended_ttls), note)
 
     documents = sum(content.count for content in replay.contents.values())
     at = str(max(replay.at or plan.until, OplogPosition.parse(backup.ends)))
-    untouched = set(present.namespaces) - {shape.namespace for shape in old_shapes}
+    untouched = set(present.namespaces) - {public_namespace(shape.namespace) for shape in old_shapes}
     return RestoredServer(
         backup.backup_id, at, replay.written_at, incarnation.name, documents, replay.entries,
-        tuple(sorted(replay.time_series)), tuple(sorted(untouched)), expiring, backup_counts,
+        tuple(sorted(replay.time_series)), tuple(sorted(untouched)), len(suspended_ttls), backup_counts,
     )  # fmt: skip
 
 
 def replay_rules(backup: Backup, server: MongoServer) -> ReplayRules:
     """Choose the options for replaying a backup's oplog on a server, based on both MongoDB versions.
 
-    The options also say whether the backup includes the `admin` database, which backups by Tiering 0.3.0 and earlier
-    lack.
+    The options also say whether the backup includes the `admin` database, which it lacks if the backup's user may not
+    read it.
     """
     versions = [int(str(facts["version"]).partition(".")[0]) for facts in (backup.facts, server.read_server_info())]
     return ReplayRules(
         has_admin=bool(backup.facts.get("has_admin")),
-        lifts_caps="embedded" not in backup.facts and min(versions) >= CAPS_VERSION_MIN,
+        lifts_caps=read_dialect(backup.facts).may_log_evictions and min(versions) >= CAPS_VERSION_MIN,
         time_series=time_series_of(backup),
     )
 
@@ -274,7 +275,7 @@ def plan_restore(
 
     Raises:
         NotFound: the target cannot be reached exactly.
-        Unsupported: an entry before the target cannot be replayed. Only archives of 0.3.0 and earlier have one.
+        Unsupported: an entry before the target cannot be replayed.
         CorruptCopy: an object is damaged.
     """
     backup, timeline = _choose_backup(catalogue, target, source, backup_id, timeline)

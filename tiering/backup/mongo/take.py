@@ -16,7 +16,6 @@ A backup consists of these objects: `shapes.json` (options and indexes), `dump/<
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -37,21 +36,20 @@ from tiering.backup.stores.mongo.collection_history import CollectionHistory
 from tiering.backup.stores.mongo.source_reading import read_collections
 from tiering.backup.stores.mongo.staging import ABORT_COMMAND
 from tiering.errors import CommitConflict, StoreUnavailable
-from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
+from tiering.model.backup import OMITTED, Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.mongo.server.connection import (
     ADMIN_DATABASE,
     CollectionShape,
     MongoServer,
     OplogHistoryId,
-    is_user_collection,
+    is_backed_up,
+    public_namespace,
     split_namespace,
 )
 from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
 from tiering.stores.mongo.server.position import OplogPosition
-
-log = logging.getLogger(__name__)
 
 ROUNDS_MAX = 5
 """The maximum number of attempts to dump a collection that keeps being renamed."""
@@ -167,6 +165,8 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
     incarnation = assign_incarnation(server, now)
     if incarnation.is_restoring:
         raise restoring_error(server)
+    if incarnation.suspended_ttls:  # its backups would lack them for good
+        raise side_copy_error(StoreName.MONGODB, source)
     # A side copy may be backed up as a source of its own, but not beside the backups of another incarnation.
     backups = catalogue.backups(StoreName.MONGODB, source) if incarnation.is_side_copy else []
     if any(backup.incarnation != incarnation.name for backup in backups):
@@ -383,7 +383,7 @@ def _list_renamed(source: str, inventory: ServerInventory, history: CollectionHi
     def is_saved(namespace: str) -> bool:
         database, name = split_namespace(namespace)
         is_listed = inventory.has_admin or database != ADMIN_DATABASE
-        return is_listed and is_user_collection(name) and namespace not in inventory.time_series
+        return is_listed and is_backed_up(name) and public_namespace(namespace) not in inventory.time_series
 
     for rename in history.renames:
         if is_saved(rename.before) != is_saved(rename.after):
@@ -399,14 +399,13 @@ def unpublished_error(source: str, cause: str) -> CommitConflict:
 
 
 def inventory_facts(inventory: ServerInventory) -> dict[str, object]:
-    """Return the backup metadata that lists what was omitted, and warn about omitted time series collections."""
-    if inventory.time_series:
-        log.warning("time series collections are not backed up: %s", ", ".join(inventory.time_series))
+    """Return the backup metadata that lists what was omitted."""
     left_out = [f"the time series collection {namespace}" for namespace in inventory.time_series]
     if not inventory.has_admin:
         left_out.append("admin and any other database that Tiering's user may not read")
     left_out += ["users and roles", "the databases local and config"]
-    return {"has_admin": inventory.has_admin, "time_series": list(inventory.time_series), "left_out": left_out}
+    facts = {"has_admin": inventory.has_admin, "time_series": list(inventory.time_series), "left_out": left_out}
+    return facts | {OMITTED: list(inventory.time_series)}
 
 
 def collection_facts(collection: DumpedCollection) -> dict[str, object]:

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from tiering.errors import CorruptCopy, Unsupported
 from tiering.model.time_settings import TimeSettings
+from tiering.upgrade.readers.backups import infer_dump_times
 
 FORMAT_VERSION = 1
 TIMESCALE = "timescaledb"
@@ -71,8 +72,8 @@ class DumpedDatabase:
         roles: The roles that own something, have a privilege, or are named by a policy.
         owners: The kind, name and owner of each object.
         settings: The database's settings as (role, `name=value`). The role is "" if the setting applies to all roles.
-        times: The time zone and date style of a new session, under which the rows satisfied their constraints. None for
-            backups by Tiering 0.7 and earlier.
+        times: The time zone and date style of a new session, under which the rows satisfied their constraints. None if
+            the backup has not recorded them.
     """
 
     name: str
@@ -94,8 +95,7 @@ class DumpedDatabase:
         """The TimeZone and DateStyle to use during a restore, so that the rows satisfy their CHECK constraints."""
         if self.times:
             return {"TimeZone": self.times.time_zone, "DateStyle": self.times.date_style}
-        pairs = [setting.split("=", 1) for role, setting in self.settings if not role]
-        return {name: value for name, value in pairs if name in ("TimeZone", "DateStyle")}
+        return infer_dump_times(self.settings)
 
     @property
     def has_timescale(self) -> bool:

@@ -64,7 +64,7 @@ def choose_long_term(
     separately, so adding a system cannot expire a backup that another system needs.
     """
     fulls = [entry for entry in entries if entry.backup.kind is BackupKind.FULL]
-    fulls.sort(key=lambda entry: (entry.state is not BackupState.PROVEN, entry.backup.sort_key))
+    fulls.sort(key=lambda entry: (entry.state is not BackupState.PROVEN, bool(entry.gaps), entry.backup.sort_key))
     # Each cluster has its own, so that a staging server's backup cannot take the place of the primary's.
     clusters = clusters_by_incarnation([entry.backup for entry in entries])
     chosen = []

@@ -41,7 +41,7 @@ UNITS = {
 }
 
 _ROW_BYTES_MIN = 28
-_OWN_COLLECTION = re.compile(TRASH_COLLECTION.format(dataset=".+") + r"|rehydrated_.+_g\d+|tiering_.*")
+_OWN_COLLECTION = re.compile(TRASH_COLLECTION.format(dataset=".+") + r"|(stage_)?rehydrated_.+_g\d+|tiering_.*")
 
 
 class TableStatistics(NamedTuple):

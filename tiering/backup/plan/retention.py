@@ -10,6 +10,7 @@ A PROVEN backup is a backup that has passed a test restore. The guarantees for e
 - Weekly, monthly and yearly backups are kept, with what is needed to restore the other systems to the same times
   (`generations.py`).
 - The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
+- An incomplete backup never replaces the two newest complete ones.
 - Backups of another cluster never replace the production cluster's PROVEN backups or its last state.
 - If a server has lost most of its data, the last backup and the last PROVEN backup from before the loss are kept until
   an operator accepts the loss.
@@ -314,6 +315,9 @@ def _reasons_to_keep(
     for backup, reason in of_primary:
         if (backup, reason) not in proven:
             proven.append((backup, f"{reason} of the primary's cluster"))
+    if any(entry.gaps for entry in entries):
+        for backup, reason in _newest_proven_backups(entries, must_be_complete=True):
+            proven.append((backup, f"{reason} that are complete"))
     for backup, reason in proven + bases.chosen + choose_long_term(entries, strategy.long_term, now, reached_ids):
         reasons[backup.backup_id].append(reason)
     for backup_id in _backups_before_losses(entries, good_backup_ids):
@@ -366,9 +370,13 @@ def _keep_chain(
         parent = parents[parent]
 
 
-def _newest_proven_backups(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
+def _newest_proven_backups(
+    entries: Sequence[CatalogueEntry], *, must_be_complete: bool = False
+) -> list[tuple[Backup, str]]:
     """Return the newest full and AOF backups that have passed a test restore, which are kept regardless of age."""
     proven_entries = [entry for entry in restorable_entries(entries) if entry.state is BackupState.PROVEN]
+    if must_be_complete:
+        proven_entries = [entry for entry in proven_entries if not entry.gaps]
     kept = []
     for kind in (BackupKind.FULL, BackupKind.AOF):
         backups = [entry.backup for entry in proven_entries if entry.backup.kind is kind]

@@ -154,7 +154,7 @@ class PostgresBackups(StoreBackups):
                         hint += f" If only indexes are named, the cause may be that {changes[0]}"
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
                 details.update(findings.facts())
-            unchecked = describe_names(UNREAD, findings.unchecked)
+            unchecked = describe_names(UNREAD, self.catalogue.without_allowed(self.store, findings.unchecked))
             details.update(compare_with_source(self.catalogue.vault, backup, findings.table_bytes, "byte", unchecked))
 
             # pg_checksums needs a data directory whose server has been shut down cleanly.
@@ -417,7 +417,8 @@ class PostgresBackups(StoreBackups):
             backup = restored.moment.links[-1]
             version = int(str(backup.facts["server_version"])) // 10_000
             remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
-        return RestoreResult("; ".join([str(restored.moment), *remarks, *restored.remarks]), restored.directory)
+        text = "; ".join([str(restored.moment), *remarks, *restored.remarks])
+        return RestoreResult(text, restored.directory, omitted=restored.moment.links[-1].omitted)
 
     def _scratch_postgres(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)

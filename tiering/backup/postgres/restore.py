@@ -210,8 +210,8 @@ def _configure_server(
 
 def _describe_omissions(backup: Backup, directory: Path) -> list[str]:
     omissions = list_left_out(backup)
-    # The facts may omit unlogged tables: earlier releases did not record them, and the backup's role may not connect to
-    # every database. Each unlogged relation has an `_init` fork.
+    # The facts may omit unlogged tables: the backup's role may not connect to every database.
+    # Each unlogged relation has an `_init` fork.
     if UNLOGGED_ROWS not in "".join(omissions) and any(directory.glob("base/*/*_init")):
         omissions = [*omissions, UNLOGGED_ROWS]
     return [f"not in the backup: {omission}" for omission in omissions]

@@ -37,6 +37,7 @@ from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.model.text import plural
 from tiering.stores.temporary import temporary_directory
+from tiering.upgrade.readers.backups import choose_redis_database
 
 log = logging.getLogger(__name__)
 
@@ -116,15 +117,15 @@ def restore_keys(
     servers: Servers,
     *,
     is_approved: bool = False,
-    with_sessions: bool = True,
+    with_sessions: bool = False,
     scratch: Path | None = None,
     progress: Progress = no_progress,
 ) -> int:
     """Copy the unexpired keys of a backup into a running server or cluster, and return the resulting key count.
 
-    Cache entries are left out, and a session from the backup never replaces a session that already exists in the
-    destination. After an error or Ctrl-C, the destination's keys get their earlier values back. After a crash, the
-    restore can be run again with `is_approved`.
+    Cache entries are left out. Sessions are copied only with `with_sessions`, and never replace a session that already
+    exists in the destination. After an error or Ctrl-C, the destination's keys get their earlier values back. After a
+    crash, the restore can be run again with `is_approved`.
 
     Raises:
         HeldError: the destination has keys, and replacing them was not approved; nothing was written.
@@ -194,8 +195,7 @@ def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr
         return copy.urls
     [url] = copy.urls
     used = list_used_databases(url)
-    if "database" not in copy.backup.facts and database_number(into) in used:  # taken by 0.3.0 or earlier
-        url = with_database(url, database_number(into))
+    url = with_database(url, choose_redis_database(copy.backup, database_number(into), used))
     if others := [number for number in used if number != database_number(url)]:
         log.warning("restoring Redis database %d only; the backup also has keys in %s", database_number(url), others)
     return (url,)

@@ -231,15 +231,16 @@ def rederive(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Count the wrong rows, without correcting them.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Correct data that an earlier Tiering release converted wrongly.
+    """Convert all documents again, and correct the stored data.
 
-    The command converts every document again and replaces wrong values in every tier. The command deletes the rows that
-    an earlier release stored under a wrong key.
+    Run this command if an upgrade has corrected a conversion. The command replaces wrong values in every tier, and
+    deletes the rows that were stored under a wrong key.
 
     Examples:
         tiering adopt rederive ../TradingAgents-CN/.env --dry-run
     """
-    from tiering.tradingagents.adoption import api, rederive_rows
+    from tiering.tradingagents.adoption import api
+    from tiering.upgrade.adoption.rederive import rederive_rows
 
     limit_heaps()
     with _connect(platform) as source, open_current_stores() as stores, output.progress("converting") as advance:

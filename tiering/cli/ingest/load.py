@@ -114,7 +114,7 @@ def load(
         str,
         typer.Option(
             help="Assume this time zone, such as UTC+8, for times that do not include a zone. Chinese market "
-            "data defaults to UTC+8."
+            "data defaults to UTC+8. Such times need this option if the database's time zone is not UTC."
         ),
     ] = "UTC",
     date_order: Annotated[

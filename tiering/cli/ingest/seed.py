@@ -98,6 +98,7 @@ def seed(
 
 
 def _warn_and_confirm(stores: Stores, datasets: Sequence[Dataset], *, asks: bool) -> None:
+    from tiering.lifecycle.planning import with_age_rule
     from tiering.tradingagents.seed import api
 
     warnings = [
@@ -106,10 +107,9 @@ def _warn_and_confirm(stores: Stores, datasets: Sequence[Dataset], *, asks: bool
         if dataset.lock
     ]
     if asks and (names := api.list_filled_datasets(stores)):
-        warnings.append(
-            f"There is data in {', '.join(names)}. Queries will mix it with the samples. Ages count from a dataset's "
-            "newest row, so samples can also make your rows move or expire sooner."
-        )
+        warnings.append(f"There is data in {', '.join(names)}. Queries will mix it with the samples.")
+        if not all(with_age_rule(stores, dataset).ages_by_calendar for dataset in datasets):
+            warnings.append("Ages count from the newest row, so samples can make your rows move or expire sooner.")
     output.notes(warnings)
     if asks and warnings:
         output.note(f"Write samples to {', '.join(dataset.name for dataset in datasets)}? [y/N]")

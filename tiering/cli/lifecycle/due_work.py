@@ -55,7 +55,7 @@ def run_all(
     datasets = select_families(policies, [target.name for target in chosen])
     with open_stores(settings, policies) as stores:
         new_datasets = first_run.find_new_datasets(stores, datasets)
-        output.notes(f"WARNING: {warning}" for _, warning in project.describe_removed_datasets(stores))
+        output.notes(f"WARNING: {warning}" for warning in project.describe_removed_datasets(stores))
         if dry_run:
             work_summary.show_plan(stores, datasets, new_datasets, lake, now, as_json)
             return

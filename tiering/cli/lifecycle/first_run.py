@@ -89,8 +89,7 @@ def find_new_datasets(stores: Stores, datasets: Sequence[Dataset]) -> list[Datas
     Raises:
         SettingsError: They belong to the built-in policy, which the user has not named.
     """
-    from tiering.compat.shipped_policy import is_released_policy
-    from tiering.launch import PROJECT
+    from tiering.settings import is_built_in_policy
     from tiering.stores.ledger.definitions import has_been_installed
 
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
@@ -98,7 +97,7 @@ def find_new_datasets(stores: Stores, datasets: Sequence[Dataset]) -> list[Datas
     if not new_datasets or project.has_variable(project.POLICIES):
         return new_datasets
     file = Path(stores.policies.file)
-    if is_released_policy(file) or file.parent.resolve() == Path(PROJECT, "deployments").resolve():
+    if is_built_in_policy(file):
         cause = "this project has no policy of its own, and the built-in policy for TradingAgents-CN is not installed"
         hint = (
             "To move the rows of your own table, run `tiering init TABLE --older-than 90d` first. To create the "
@@ -113,6 +112,12 @@ def describe_installation(stores: Stores, new_datasets: Sequence[Dataset], lake:
     texts = []
     if new_datasets:
         texts.append("Tiering will create its own tables in your database, in separate schemas.")
+    for dataset in new_datasets:
+        if dataset.hot == "mongodb" and dataset.late == "refuse":
+            texts.append(
+                f"A validator on {dataset.hot_collection} will refuse inserts and upserts with the time or the "
+                "ObjectId of moved documents. If your application inserts old documents, first set `late: accept`."
+            )
     if lake:
         texts.append(
             f"No bucket is set, so the moved rows go to the directory {lake}, which will hold their ONLY COPY."

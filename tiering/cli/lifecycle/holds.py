@@ -76,9 +76,7 @@ def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End =
         name, begin_at, end_at = _parse_range(stores, subject, begin, end)
         for hold in stores.ledger.holds(name):
             if hold.begin == begin_at and hold.reason != reason:
-                is_separate = stores.policies.defaults.separate_holds
-                outcome = "Each is lifted separately." if is_separate else "The two become one hold."
-                output.note(f"{hold.name} is already held for: {hold.reason}. {outcome}")
+                output.note(f"{hold.name} is already held for: {hold.reason}. Each is lifted separately.")
         problems = place_hold(stores, name, begin_at, reason, actor(), end_at)
         family_names = {member.name for member in select_families(stores.policies, [name])}
         holds = [hold for hold in stores.ledger.holds() if hold.dataset in family_names and hold.begin == begin_at]
@@ -128,12 +126,12 @@ def hold_list(as_json: Json = False) -> None:
 
 def _warn_of_dates_in_utc(stores: Stores, dataset: Dataset, begin: str, end: str) -> None:
     """Warn that a plain date in --from or --to means midnight UTC, if the database uses another time zone."""
-    from tiering.stores.ledger.sql_settings import read_sql_settings
+    from tiering.stores.postgres.time_settings import fetch_database_times
 
     if has_wall_clock(dataset) or not any(re.fullmatch(r"\d{4}-\d\d-\d\d", text) for text in (begin, end)):
         return
     with suppress(errors.StoreUnavailable):  # the hold is in force, whether or not the hot database answers
-        times = read_sql_settings(stores.hot, stores.warm).database
+        times = fetch_database_times(stores.hot)
         if not times.is_utc:
             output.note(
                 f"Warning: a date in --from or --to means midnight UTC, but the database has the time zone "

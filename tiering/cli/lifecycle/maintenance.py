@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import astuple, replace
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,21 +20,6 @@ if TYPE_CHECKING:
     from tiering.lifecycle import SweepResult
 
 policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=True)
-DEFAULT_POLICIES = Path("deployments/policies.yaml")
-
-
-SQL_SETTINGS_HELP = (
-    "Choose the time zone and date style in which query, delete, update and other commands evaluate your SQL. A new "
-    "installation uses the database's time zone and date style. An installation from before version 0.8 uses UTC "
-    "until you pass this option."
-)
-
-
-class SqlChoice(StrEnum):
-    """The choices for --sql-settings: evaluate users' SQL with the database's time zone and date style, or in UTC."""
-
-    DATABASE = "database"
-    UTC = "utc"
 
 
 def install(
@@ -55,14 +39,13 @@ def install(
             help="Allow this logical replication publication to include Tiering's own tables.",
         ),
     ] = None,
-    sql_settings: Annotated[SqlChoice | None, typer.Option(help=SQL_SETTINGS_HELP)] = None,
     as_json: Json = False,
     at: At = None,
 ) -> None:
     """Create the tables and S3 buckets that the policy file needs.
 
     The command creates the tables in which Tiering records where moved data is. You can safely run the command again at
-    any time. With `defaults: 0.9`, it also prepares the key, the location and the server programs for backups.
+    any time. It also prepares the key, the location and the server programs for backups.
 
     If a table in the policy file does not exist, Tiering creates it from the SQL file that its `schema:` key specifies.
     The tables of the built-in policy are created without an SQL file from you. If a table does not exist and has no
@@ -75,9 +58,8 @@ def install(
         tiering install
         tiering install --class history
     """
-    from tiering.onboarding import install_policy, set_up_backups
+    from tiering.onboarding import install_policy, set_up_backups, warn_of_missing_key
     from tiering.settings import load_settings
-    from tiering.stores.ledger.sql_settings import choose_sql_settings
 
     now = parse_time_option(at)
     project.settle_policy_file()
@@ -93,11 +75,7 @@ def install(
             enables_lock=enables_lock,
             allowed_publications=allowed_publications or (),
         )
-        if sql_settings:
-            times = choose_sql_settings(
-                stores.hot, stores.warm, actor(), uses_database=sql_settings is SqlChoice.DATABASE
-            )
-            output.note(f"Your SQL is now evaluated with {times}.")
+    warn_of_missing_key(load_settings(), output.note)
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(astuple, installed))
     output.emit({"installed": installed}, as_json, table)
 
@@ -212,13 +190,10 @@ def _deleted_table(results: Sequence[SweepResult], dry_run: bool) -> output.Tabl
 
 @policies_app.command("lint")
 def policies_lint(
-    context: typer.Context,
     file: Annotated[
-        Path,
-        typer.Argument(
-            dir_okay=False, help="The policy file to validate. If TIERING_POLICIES is set, that file is the default."
-        ),
-    ] = DEFAULT_POLICIES,
+        Path | None,
+        typer.Argument(dir_okay=False, help="The policy file to validate. The default is the installation's."),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Validate a policy file, and show when its data moves and expires.
@@ -232,11 +207,9 @@ def policies_lint(
         tiering policies lint orders.yaml
     """
     from tiering.policy.lint import LintSeverity
-    from tiering.settings import find_policies
+    from tiering.settings import configured_policies
 
-    if file == DEFAULT_POLICIES:
-        source = context.get_parameter_source("file")
-        file = project.find_policy_file() if source and source.name == "DEFAULT" else find_policies()
+    file = file or configured_policies()
     policies = load_policies(file)
     linters = []
     if any(dataset.suite_file for dataset in policies.datasets):

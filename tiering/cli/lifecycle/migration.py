@@ -8,7 +8,14 @@ from tiering.cli import output
 from tiering.cli.common import Json
 from tiering.context import open_current_stores
 
-app = typer.Typer(help="Let your migration replace or drop a PostgreSQL enum type.", no_args_is_help=True)
+HELP = """Let your migration replace or drop a PostgreSQL enum type.
+
+PostgreSQL refuses to drop a type that moved rows use, even with CASCADE. Do not drop the index that its hint names,
+because CASCADE would then destroy the moved values. For an enum, run your migration between `begin` and `end`. For
+another type, change or drop the column, and run `tiering convert DATASET` before you drop the type.
+"""
+
+app = typer.Typer(help=HELP, no_args_is_help=True)
 
 
 @app.command()

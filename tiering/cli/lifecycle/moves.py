@@ -19,8 +19,6 @@ from tiering.cli.common import At, Json, OneDataset, actor, confirm_future, pars
 from tiering.cli.jobs import JobLog, open_job_log
 from tiering.cli.lifecycle import due_work, tenants
 from tiering.cli.lifecycle.transitions import (
-    ACCEPTED_TRANSITIONS,
-    HOT_TO_COLD,
     SHOWN_TRANSITIONS,
     planned_name,
     shown_name,
@@ -37,12 +35,9 @@ if TYPE_CHECKING:
 
 
 class TransitionName(str):
-    """The name of a kind of move, such as `to-cold` or `expire`, as passed to `tiering run`.
+    """The name of a kind of move, such as `to-cold` or `expire`, as passed to `tiering run`."""
 
-    This is not an enum, because help and shell completion would then also list the deprecated names.
-    """
-
-    choices = tuple(ACCEPTED_TRANSITIONS)
+    choices = tuple(SHOWN_TRANSITIONS)
 
 
 def _parse_transition(name: str) -> TransitionName:
@@ -134,13 +129,11 @@ def _run_kind(
 ) -> None:
     from tiering.settings import load_settings
 
-    kind = ACCEPTED_TRANSITIONS[transition]
+    kind = SHOWN_TRANSITIONS[transition]
     settings = load_settings()
     with open_current_stores() as stores:
         chosen = choose_datasets(stores.policies, None, dataset, has_mongo=bool(settings.hot_mongo_url))
         targets = select_families(stores.policies, [target.name for target in chosen])
-        if transition == HOT_TO_COLD:
-            targets = [target for target in targets if target.policy.skips_warm]
         if dry_run:
             _show_dry_run(stores, targets, kind, now, as_json)
             return

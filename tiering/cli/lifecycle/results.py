@@ -8,7 +8,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, parse_unit
-from tiering.cli.lifecycle.transitions import ACCEPTED_TRANSITIONS, shown_name
+from tiering.cli.lifecycle.transitions import SHOWN_TRANSITIONS, shown_name
 from tiering.context import open_current_stores, select_datasets
 
 results_app = typer.Typer(help="Show the results of the data quality checks of moves.", no_args_is_help=True)
@@ -70,8 +70,8 @@ def show_result(
     """
     from tiering.lifecycle.integrity import read_result, to_text
 
-    if transition in ACCEPTED_TRANSITIONS:
-        transition = ACCEPTED_TRANSITIONS[transition].value
+    if transition in SHOWN_TRANSITIONS:
+        transition = SHOWN_TRANSITIONS[transition].value
     with open_current_stores() as stores:
         result = read_result(stores.warm, parse_unit(stores, unit).name, transition)
     output.emit_text(result.validation, as_json, to_text(result.validation))

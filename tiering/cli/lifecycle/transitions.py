@@ -15,14 +15,6 @@ SHOWN_TRANSITIONS = {
     "storage-class": Transition.ARCHIVE,
     "expire": Transition.EXPIRE,
 }
-HOT_TO_COLD = "hot-to-cold"
-"""A deprecated name for `to-cold`. With this name, `tiering run` moves only the datasets that have no warm tier."""
-OLDER_TRANSITIONS = {
-    "warm-to-cold": Transition.WARM_TO_COLD,
-    HOT_TO_COLD: Transition.WARM_TO_COLD,
-    "archive": Transition.ARCHIVE,
-}
-ACCEPTED_TRANSITIONS = SHOWN_TRANSITIONS | OLDER_TRANSITIONS
 
 
 def shown_name(transition: str) -> str:

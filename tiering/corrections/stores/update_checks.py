@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
@@ -23,7 +23,7 @@ from tiering.corrections.stores.update_triggers import (
     require_suppressible,
 )
 from tiering.model import Column, Dataset, Kind
-from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.query.plan import BadQuery
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, owner_settings
@@ -32,7 +32,7 @@ from tiering.stores.postgres.matching import mentions_name
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 from tiering.stores.postgres.rows.constraints import outgoing_keys
-from tiering.stores.postgres.time_settings import database_times, may_differ_in_psql, use_times
+from tiering.stores.postgres.time_settings import database_times, use_times
 
 NEW_ROW = "new row"
 """The SQL alias for a row with its new values, used in the conditions that test constraints."""
@@ -224,22 +224,6 @@ def _list_violations(connection: Connection, dataset: Dataset, columns: Sequence
         else:
             raise unsupported_error(dataset, f"the foreign key {name} cannot be checked for moved rows")
     return violations
-
-
-def without_sensitive_checks(
-    connection: Connection, dataset: Dataset, change: RowChange, settings: SqlSettings
-) -> RowChange:
-    """Return the update without those constraint tests whose result depends on the time zone or date style.
-
-    This matters only in an installation that still evaluates the user's SQL in UTC, because one statement cannot use
-    two time zones. The omitted constraints are still checked before each time range is changed.
-    """
-    rows = f"{regclass(dataset.hot_table)} {quote_name(NEW_ROW)}"
-    violations = {}
-    for cause, test in change.violations.items():
-        if not may_differ_in_psql(connection, f"SELECT FROM {rows} WHERE {test}", settings):
-            violations[cause] = test
-    return replace(change, violations=violations)
 
 
 def require_repeatable(connection: Connection, dataset: Dataset, change: RowChange, tiered: Sequence[Dataset]) -> None:

@@ -26,7 +26,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import pacer_of
 from tiering.lifecycle.lake import is_deep_archived, require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
-from tiering.lifecycle.planning import confirm_time_reached, read_expiry_reference
+from tiering.lifecycle.planning import confirm_time_reached, read_expiry_reference, with_age_rule
 from tiering.lifecycle.schema import require_converted
 from tiering.model import Dataset, Form, Residence, TenantRetention, Tier, Unit
 from tiering.model.tenants import TenantExpiry, TenantIndex
@@ -55,7 +55,7 @@ def expire_tenants(
     Raises:
         StoreUnavailable: A database or S3 cannot be reached.
     """
-    dataset = lifecycle.require_dataset(stores, name)
+    dataset = with_age_rule(stores, lifecycle.require_dataset(stores, name))
     assert dataset.tenant_retention is not None
     result = TenantExpiry(name, dry_run)
     with _report_errors(result, name):

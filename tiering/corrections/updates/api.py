@@ -30,13 +30,18 @@ from tiering.corrections.stores.update_checks import (
     plan_change,
     require_repeatable,
     unsupported_error,
-    without_sensitive_checks,
 )
 from tiering.corrections.stores.update_triggers import TriggerChoice
 from tiering.corrections.tables import TableDeletion
 from tiering.corrections.updates.effects import open_update_trash, update_unit
 from tiering.corrections.updates.search import UpdateSearch
-from tiering.lifecycle import CorrectionRequest, Operation, begin_operation, invalidate_cache
+from tiering.lifecycle import (
+    CorrectionRequest,
+    Operation,
+    begin_operation,
+    follow_columns,
+    retry_while_moving,
+)
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.plan import has_updated_rows
@@ -51,19 +56,21 @@ from tiering.lifecycle.schema import (
 from tiering.model import Dataset, State, Unit
 from tiering.model.migration import OpenUpdate
 from tiering.model.text import plural
-from tiering.model.time_settings import SqlSettings, TimeSettings
+from tiering.model.time_settings import TimeSettings
+from tiering.model.unfinished import Staleness, enclose_spans
 from tiering.policy.spans import add_span
-from tiering.query.postgres.api import list_tiered_tables
+from tiering.query import list_tiered_tables
 from tiering.stores.ledger import table_evidence
 from tiering.stores.ledger.audit import list_audit_details
+from tiering.stores.ledger.cache_epoch import advance_cache_epoch
 from tiering.stores.ledger.move_details import DetailsRecord, UpdateDetails
 from tiering.stores.ledger.reconciliation import unreported_audit_rows
 from tiering.stores.ledger.records import MoveRecord, TrashRecord
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory
 from tiering.stores.postgres.conversion import PREVIEW_ROWS, ConvertedValue
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,12 +148,16 @@ def select_update(
         HeldError, ObjectLocked: A selected row is under a legal hold or S3 Object Lock.
     """
     standing_moves = list_standing_moves(stores, dataset)
-    settings = _choose_settings(stores, dataset, statement, standing_moves)
-    change = _require_valid_change(stores, dataset, statement, settings.used)
+    database_times = fetch_database_times(stores.hot)
+    times = _find_begun_times(stores, dataset, statement, standing_moves) or database_times
+    change = _require_valid_change(stores, dataset, statement, times)
     number = _require_not_applied(stores, dataset, statement, change)
-    with stores.hot.transaction("update", dataset.name) as connection:
-        change = without_sensitive_checks(connection, dataset, change, settings)
-    search = UpdateSearch(stores, dataset, statement.condition, now, change, number is None, settings=settings)
+    if times != database_times:
+        # Constraints need the database's settings, and one statement cannot use two time zones. They are still checked
+        # before each time range is changed.
+        change = replace(change, violations={})
+    reading_stores = stores.tolerating(dataset, Staleness.UPDATE)
+    search = UpdateSearch(reading_stores, dataset, statement.condition, now, change, number is None, times=times)
     done_moves = [move for move in standing_moves if move.correction.number == number]
     set_ids = {column.field_id for column in change.columns if column.name in statement.expressions}
     skipping_moves = [m for m in standing_moves if m.update.skipped_count and set_ids & {*m.update.updated_field_ids}]
@@ -165,17 +176,15 @@ def select_update(
     return SelectedUpdate(statement, search, rows, number)
 
 
-def _choose_settings(
+def _find_begun_times(
     stores: Stores, dataset: Dataset, statement: UpdateStatement, standing_moves: Sequence[MoveRecord]
-) -> SqlSettings:
-    """Return the time zone and date style for an update's SQL. An interrupted update continues with those it began
-    with.
-    """
+) -> TimeSettings | None:
+    """If the statement continues an interrupted update, return the time zone and date style with which that began."""
     update = read_change_state(stores, dataset).open_update
     has_begun = update and any(move.correction.number == update.number for move in standing_moves)
     if update and has_begun and update.digest == statement.digest(update.number):
-        return SqlSettings(update.times, update.times)
-    return read_sql_settings(stores.hot, stores.warm)
+        return update.times
+    return None
 
 
 def _require_valid_change(
@@ -370,7 +379,7 @@ def update_rows(
         if not (selection.keys or number):
             return selection.summary()
         request = prepare_request(stores, dataset, number, now, actor, statement.reason)
-        change = _require_valid_change(stores, dataset, statement, selected.search.settings.used)
+        change = _require_valid_change(stores, dataset, statement, selected.search.times)
         digest = statement.digest(request.number)
         set_ids = tuple(column.field_id for column in change.columns if column.name in change.expressions)
         move_details: DetailsRecord = UpdateDetails(updated_field_ids=set_ids, update_digest=digest)
@@ -379,7 +388,10 @@ def update_rows(
         request = replace(request, details=move_details)
         changed_ids = frozenset(column.field_id for column in change.columns)
         columns = _describe_columns(request.read_layout(dataset))
-        update = OpenUpdate(request.number, digest, changed_ids, columns, change.times)
+        spans = [selection.changed_span] if selection.keys else []
+        if begun_update := read_change_state(stores, dataset).open_update:
+            spans.append(begun_update.span)
+        update = OpenUpdate(request.number, digest, changed_ids, columns, change.times, enclose_spans(*spans))
 
         def audit(action: str, details: Mapping[str, object], connection: Connection) -> None:
             details = {"update": request.number, **details, "reason": statement.reason}
@@ -404,7 +416,7 @@ def prepare_request(
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     record_changes(stores, dataset)  # from now on, a migration of the changed columns would go unnoticed
     read_cached_layout = cache(partial(record_layout, stores, actor=actor))
-    TableDeletion().prepare(stores, dataset, read_cached_layout)
+    TableDeletion().prepare(stores, dataset, read_cached_layout, "update")
     require_not_replaced(stores, dataset, "update")
     number = number or corrections.draw_correction_number(stores)
     return CorrectionRequest(stores, dataset, number, now, actor, reason, read_cached_layout)
@@ -416,14 +428,19 @@ def set_open_update(
     """Record `update` as the table's unfinished update, or clear that record if `update` is None.
 
     The callback `record` runs in the same transaction. The sample of rows that Tiering uses to detect migrations is
-    refreshed first.
+    refreshed first. The views are replaced afterwards, so that they refuse the columns of an unfinished update.
     """
-    if update is None:
-        invalidate_cache(stores)  # after a kill just behind the commit, nobody would
     while True:
-        _, evidence = record_changes(stores, dataset)
+        layout, evidence = record_changes(stores, dataset)
         state = replace(evidence.state, open_update=update)
         with stores.warm.transaction("update", dataset.name) as connection:
             if table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample):
                 record(connection)
-                return
+                advance_cache_epoch(connection)  # or clients would read from the cache what they must now refuse
+                break
+    try:
+        retry_while_moving(follow_columns, stores, dataset, layout)
+    except errors.CommitConflict:
+        if update:
+            raise
+        # The view's checks pass from now on, and the next run removes them.

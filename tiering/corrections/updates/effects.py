@@ -39,7 +39,7 @@ from tiering.lifecycle.tables import Stage, analyze_stage, create_stage
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashStore, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier
@@ -115,6 +115,7 @@ class TableUpdate(RowEffects):
     change: RowChange
     stored_count: int = 0
 
+    kind = MoveKind.UPDATE
     operation = "update"
     action = "update"
     noun = "an update"

@@ -36,11 +36,6 @@ class UpdateSearch(TableCondition):
         statement = f"SELECT expression FROM {self.dataset.name} WHERE …"
         return f'PostgreSQL evaluates --set and --where. Try them in `tiering query --engine postgres "{statement}"`.'
 
-    @property
-    @override
-    def _user_expressions(self) -> list[str]:
-        return self._cast_values(self.change.expressions)
-
     @override
     def find_keys(self, span: Span | None, rows_max: int | None = None) -> SelectedKeys:
         """Return the keys and times of the rows to update.

@@ -19,6 +19,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.corrections.condition import build_condition
+from tiering.corrections.plan import span_of
 from tiering.corrections.stores.update_checks import plan_change
 from tiering.corrections.stores.update_rows import UpdateTrash
 from tiering.corrections.stores.update_triggers import TriggerChoice, list_triggers
@@ -30,7 +31,7 @@ from tiering.lifecycle.tables import map_trashed_columns
 from tiering.model import Dataset, Tier
 from tiering.model.migration import OpenUpdate
 from tiering.model.repair import ALL_TRIGGERS
-from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.unfinished import ALL_TIME, Staleness, TimeSpan, UnfinishedWork, WorkKind, enclose_spans
 from tiering.policy.spans import add_span
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover, trash
@@ -106,7 +107,9 @@ def undo_update(
         _require_no_later_update(request, moves)
         # Any generated column may follow the ones that are set.
         field_ids = frozenset(column.field_id for column in request.read_layout(dataset).live)
-        set_open_update(stores, dataset, OpenUpdate(number, "", field_ids), lambda _: None)
+        span = span_of([move.unit for move in moves]) or ALL_TIME
+        span = enclose_spans(span, other.span) if other else span
+        set_open_update(stores, dataset, OpenUpdate(number, "", field_ids, span=span), lambda _: None)
         for entry, move in zip(entries, moves, strict=True):
             results.append(entry if entry.refusal else _undo_unit(request, entry, move, suppress))
             progress(entry.unit)
@@ -117,7 +120,9 @@ def undo_update(
         has_failed = any(result.refusal and not entry.refusal for result, entry in zip(results, entries, strict=True))
         was_unfinished = other is not None and other.number == number
         stays_unfinished = bool(units_left and (was_unfinished or (has_failed and undone_begins)))
-        set_open_update(stores, dataset, None, partial(_record_undo, request, results, moves, stays_unfinished))
+        set_open_update(
+            stores, dataset, None, partial(_record_undo, request, results, moves, span if stays_unfinished else None)
+        )
     return results
 
 
@@ -218,7 +223,8 @@ def _record_skipped_rows(request: CorrectionRequest, move: MoveRecord) -> list[d
         rows, sources = _open_recorded_rows(request, move, hot)
         if not sources:
             raise _lost_trash_error(move)
-        condition = build_condition(stores, dataset, rows.restored_sql(columns, sources, names), request.now)
+        reading_stores = stores.tolerating(dataset, Staleness.UPDATE)
+        condition = build_condition(reading_stores, dataset, rows.restored_sql(columns, sources, names), request.now)
         # The application may already have written a row that this undo has restored.
         own_rows = open_update_trash(stores, hot, dataset, move.unit, request.number, columns)
         has_own_rows = partitions.relation_exists(hot, own_rows.trash)
@@ -244,12 +250,12 @@ def _record_undo(
     request: CorrectionRequest,
     results: Sequence[UndoableMove],
     moves: Sequence[MoveRecord],
-    stays_unfinished: bool,
+    unfinished_span: TimeSpan | None,
     connection: Connection,
 ) -> None:
-    if stays_unfinished:
+    if unfinished_span:
         name = request.dataset.name
-        work = UnfinishedWork(WorkKind.UNDO_UPDATE, name, moves[0].correction.number)
+        work = UnfinishedWork(WorkKind.UNDO_UPDATE, name, moves[0].correction.number, span=unfinished_span)
         open_work(connection, work, Lock.CONVERT.format(name))
     for result, move in zip(results, moves, strict=True):
         if result.refusal:

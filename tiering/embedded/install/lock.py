@@ -26,7 +26,7 @@ versions.
 """
 
 OPTIONAL_SPECS = ("pgvector",)
-"""Packages installed only if the channel offers them. Databases of earlier releases may use `vector`."""
+"""Packages installed only if the channel offers them. A restored database may use `vector`."""
 
 ARCHIVE = re.compile(r"[\w-]+/(?P<name>\w[\w.+-]*)-(?P<version>[\w.+!]+)-[\w.+]+\.(conda|tar\.bz2)")
 

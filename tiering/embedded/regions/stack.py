@@ -17,10 +17,9 @@ from tiering.embedded.regions.redis import RedisReplicas
 from tiering.embedded.service import EmbeddedService
 from tiering.embedded.stack import REGIONS, Report, Stack, ignore_report
 from tiering.embedded.standby import StandbyPostgres
+from tiering.upgrade.stack.leftovers import OPLOG_FOLLOWER
 
 WITNESS_BUCKET = "tiering-witness"
-OPLOG_FOLLOWER = "follower"
-"""The name of a process that earlier releases used to replicate MongoDB. It may still be running after an upgrade."""
 REPLICA_ONLY = (OPLOG_FOLLOWER, RegionLink.name)
 """Processes that run only in a region that replicates another one."""
 

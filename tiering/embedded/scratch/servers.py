@@ -14,9 +14,12 @@ from tiering.embedded.stack import Stack
 
 @contextmanager
 def scratch_mongo(parent: Path | None = None) -> Iterator[SecretStr]:
-    """Start an empty MongoDB; yield its URL, without a database name."""
-    with scratch_directory(parent, "tiering-scratch-") as path, Stack(path, {"mongo"}, may_download=False) as stack:
-        yield SecretStr(stack.mongo.url(""))
+    """Start an empty MongoDB that does not run TTL indexes; yield its URL, without a database name."""
+    with scratch_directory(parent, "tiering-scratch-") as path:
+        stack = Stack(path, {"mongo"}, may_download=False)
+        stack.mongo.parameters["ttlMonitorEnabled"] = "false"
+        with stack:
+            yield SecretStr(stack.mongo.url(""))
 
 
 @contextmanager

@@ -23,7 +23,8 @@ from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.stores.arrow.pages import iter_pages
 from tiering.stores.limits import STORED_BYTES_MAX, gunzip
-from tiering.stores.parquet.row_groups import OVERSIZED_BYTES, read_row_group
+from tiering.stores.parquet.row_groups import read_row_group
+from tiering.upgrade.readers.oversized_groups import OVERSIZED_BYTES
 
 _AVRO_MAGIC = b"Obj\x01"
 _GZIP_MAGIC = b"\x1f\x8b"

@@ -153,9 +153,13 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
         return LoadTarget(dataset.name, dataset.time_column, fields, paths=field_paths(dataset), zone=dataset.time_zone)
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
+        times = read_database_times(connection)
+    target = LoadTarget(
+        dataset.name, dataset.time_column, columns, database_zone="" if times.is_utc else times.time_zone
+    )
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
-        return LoadTarget(dataset.name, dataset.time_column, columns, load_suite(dataset).expectations)
-    return LoadTarget(dataset.name, dataset.time_column, columns)
+        return replace(target, expectations=load_suite(dataset).expectations)
+    return target
 
 
 def is_vendor_news(path: Path) -> bool:

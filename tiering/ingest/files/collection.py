@@ -30,6 +30,7 @@ from tiering.policy.spans import merge_ranges, overlaps_any
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.bson.text import parse_extended_json
 from tiering.stores.opening import Stores
+from tiering.upgrade.readers.loaded_articles import choose_article
 
 DOCUMENT_BYTES_MAX = 16 << 20
 ROUNDING = timedelta(seconds=1)
@@ -127,16 +128,18 @@ def _with_related_symbol(
 ) -> dict[str, Any]:
     """Return a Finnhub news article with its related symbol added as a field.
 
-    Releases up to 0.7 stored such articles without the symbol. Loading the same files again must not create duplicates
-    or conflicts. The symbol is therefore not part of the hash in `_id`, and an article that is stored without a symbol
-    counts as unchanged.
+    The symbol is not part of the hash in `_id`.
     """
     if dataset.time_column != news.TIME or not news.has_related_symbols(reader.matched):
         return document
     symbol = news.related_symbol(document.get(RAW, {}))
-    if symbol is None or (kept and documents.compare_documents(dataset, [document], kept)[DocumentMatch.SAME]):
+    if symbol is None:
         return document
-    return document | {trading_names.SYMBOL_COLUMN: symbol}
+
+    def is_stored(article: dict[str, Any]) -> bool:
+        return bool(kept and documents.compare_documents(dataset, [article], kept)[DocumentMatch.SAME])
+
+    return choose_article(document | {trading_names.SYMBOL_COLUMN: symbol}, document, is_stored)
 
 
 def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Choose the `_id` of each row that is loaded into a collection, so that no document is stored twice.
 
-JSON says which type an `_id` has. Other formats do not, and releases up to 0.8 stored every `_id` but an ObjectId as
-text. So a row has several possible IDs, and gets the first one that the collection already has.
+JSON says which type an `_id` has. Other formats do not, so the same row may have been stored with a text or a number as
+its `_id`. A row therefore has several possible IDs, and gets the first one that the collection already has.
 """
 
 from __future__ import annotations

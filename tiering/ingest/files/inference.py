@@ -24,7 +24,7 @@ from tiering.ingest.files.matching import match_sheet
 from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times, values
 from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, normalise_header
 from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.plan.questions import Question, refuse_open_questions, suggest_zone
+from tiering.ingest.files.plan.questions import Question, placeholder, refuse_open_questions, suggest_zone
 from tiering.ingest.files.plan.zones import LOCAL_BY_DEFAULT, UTC_NAMES, parse_zone
 from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.scaling import with_units
@@ -56,7 +56,7 @@ def _infer_values(reader: TableReader, sample: Batch, options: ColumnOptions, qu
     reader = _with_notation(reader, has_float32=_has_float32(reader, sample))
     reader = _with_notation(reader, bar_seconds=_infer_bar_seconds(reader, sample))
     reader = _with_date_format(reader, sample)
-    questions.extend(_check_zone(reader, sample))
+    questions.extend(_check_zone(reader, sample) or _check_database_zone(reader, sample))
     return with_units(reader, *sample, questions, checks_amounts=options.checks_amounts)
 
 
@@ -256,6 +256,35 @@ def _check_zone(reader: TableReader, sample: Batch) -> list[Question]:
     return []
 
 
+def _check_database_zone(reader: TableReader, sample: Batch) -> list[Question]:
+    """Return a Question if timestamps lack a zone, and PostgreSQL's own COPY would not read them as UTC.
+
+    The prices of a known market follow that market's rules instead.
+    """
+    zone = reader.target.database_zone
+    if not zone or reader.notation.zone:
+        return []
+    _, groups = reader.read_names(*sample, values.ParseProblems())
+    if any(bars.market or bars.has_days for bars, _ in groups):
+        return []
+    for field in reader.matched.inputs:
+        if field.pg_type != times.ZONED or not field.positions or _says_utc(reader, field):
+            continue
+        for text in reader.read_texts(field, sample[1]).drop_null().unique().to_pylist():
+            with suppress(ValueError, OverflowError):
+                if times.parse(text, reader.notation).zone is None:
+                    cause = f"the file does not state the time zone of {text}, and the database's zone is {zone}"
+                    # A POSIX zone such as UTC+8 has the opposite sign in PostgreSQL.
+                    suggestion = zone if "/" in zone else placeholder("zone")
+                    return [Question(cause, ["--zone", suggestion], "For times in UTC, use --zone UTC.")]
+    return []
+
+
+def _says_utc(reader: TableReader, field: ColumnInput) -> bool:
+    name = " ".join(reader.layout.header[position] for position in field.positions)
+    return re.search(r"(utc|gmt)(?!\s*[+-]?\d)", name, re.IGNORECASE) is not None
+
+
 def _is_utc_by_default(reader: TableReader, field: ColumnInput) -> bool:
     """Return whether timestamps without a zone may be assumed to be UTC, and not a vendor's local time.
 
@@ -265,8 +294,7 @@ def _is_utc_by_default(reader: TableReader, field: ColumnInput) -> bool:
     name = " ".join(reader.layout.header[position] for position in field.positions)
     own_names = map(normalise_header, (field.column, reader.target.paths.get(field.column, field.column)))
     is_market_data = any(column == "symbol" for column, _, _ in reader.target.table)
-    says_utc = re.search(r"(utc|gmt)(?!\s*[+-]?\d)", name, re.IGNORECASE) is not None
-    return says_utc or normalise_header(name) in own_names or not is_market_data
+    return _says_utc(reader, field) or normalise_header(name) in own_names or not is_market_data
 
 
 def _ask_for_zone(reader: TableReader, sample: Batch, example: str, market: str) -> Question:

@@ -2,9 +2,9 @@
 
 Such columns come from MetaStock's layout, which Finam and Stooq use.
 
-Releases up to 0.7 stored the number. The timeframe is part of a bar's key, so reloading such a file under the new name
-would store each bar twice. The number is therefore kept if the dataset already has bars with that number in the file's
-time range.
+The dataset may already have these bars under the number, for example from a file whose column is called `timeframe`.
+The timeframe is part of a bar's key, so loading them under the name would store each bar twice. The number is therefore
+kept if the dataset already has bars with that number in the file's time range.
 """
 
 from __future__ import annotations

@@ -40,6 +40,7 @@ class LoadTarget:
     Attributes:
         paths: for a MongoDB collection, maps each column to its field path in a document.
         zone: for a MongoDB collection, the `time_zone` that the policy file sets for it.
+        database_zone: for a table, the time zone of its database, or "" if that is UTC.
     """
 
     name: str
@@ -48,6 +49,7 @@ class LoadTarget:
     expectations: tuple[Expectation, ...] = ()
     paths: Mapping[str, str] = field(default_factory=dict)
     zone: str = ""
+    database_zone: str = ""
 
     @property
     def is_collection(self) -> bool:

@@ -79,7 +79,7 @@ def refusal_for(error: errors.TieringError) -> Refusal:
         return Refusal(
             SqlState.NOT_READABLE, cause, "Try again at that time. To see the progress, run `tiering objects status`."
         )
-    if isinstance(error, errors.IncompatibleColumns):
+    if isinstance(error, errors.IncompatibleColumns | errors.UnfinishedChange | errors.LeaseHeld):
         return Refusal(SqlState.NOT_READABLE, error.cause, error.hint)
     _, state, cause, hint = next(summary for summary in _SUMMARIES if isinstance(error, summary[0]))
     return Refusal(state, cause, f"{hint} {_LOG_HINT}")

@@ -136,7 +136,7 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
             observed = _describe_observed(
                 [results[expectation] for expectation in failed], metrics[rule], lacks_columns=evaluated != failed
             )
-            if checks.dataset.subject and _may_quote_row_values([results[expectation] for expectation in evaluated]):
+            if _may_quote_row_values([results[expectation] for expectation in evaluated]):
                 observed = "see its validation result"  # a message goes to the audit trail, which cannot be erased
             texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
             failure = RuleFailure(rule, observed, failed[0].description, texts)

@@ -3,12 +3,14 @@ from .compliance_records import BucketRecords as BucketRecords
 from .compliance_records import add_compliance_records as add_compliance_records
 from .compliance_records import read_backed_up as read_backed_up
 from .compliance_records import read_compliance_records as read_compliance_records
+from .compliance_records import synchronize_records as synchronize_records
 from .coverage import HoldCoverage as HoldCoverage
 from .coverage import measure_coverage as measure_coverage
+from .erased import find_unrecorded_requests as find_unrecorded_requests
+from .erased import list_rewrites as list_rewrites
 from .erased import read_certified_rewrites as read_certified_rewrites
 from .erased import read_erased_objects as read_erased_objects
 from .erased import read_registry as read_registry
-from .erased import synchronize_records as synchronize_records
 from .holds import find_named_holds as find_named_holds
 from .holds import lift_hold as lift_hold
 from .holds import place_hold as place_hold

@@ -2,8 +2,8 @@
 
 Each record is a small immutable object named `compliance/<kind>/<hash of its content>`, and is stored in every region.
 The copy with the backups is encrypted. Its name ends with the encryption key's ID, so that it is written again when the
-key changes. If a location is unavailable, the operation continues with a warning, and the next `synchronize` copies the
-record.
+key changes. If a location is unavailable, the operation continues with a warning, and the next `synchronize_records`
+copies the record.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def add_compliance_records(stores: Stores, records: Sequence[Record], *, require
     return _report_problems(locations, problems)
 
 
-def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> list[str]:
+def synchronize_records(stores: Stores, kind: str = "", *, required_for: str = "") -> list[str]:
     """Copy the records of legal holds and erasures to every location that lacks them, and return a warning per failure.
 
     If `kind` is given, only records of that kind are copied.
@@ -161,7 +161,7 @@ def read_compliance_records[AnyRecord: (HoldChange, ErasureRequest, ErasureCerti
 ) -> list[AnyRecord]:
     """Read all legal hold or erasure records of the type `form`, from every reachable location.
 
-    Pass `is_synchronized` after calling `synchronize`, to read only the metadata database.
+    Pass `is_synchronized` after calling `synchronize_records`, to read only the metadata database.
     """
     bodies = compliance.record_bodies(stores.warm, form.KIND)
     if not is_synchronized:
@@ -244,7 +244,7 @@ def _fetch_own_records(
 ) -> dict[str, bytes]:
     """Download the legal hold and erasure records that are not in `known_names`, skipping those of other installations.
 
-    Records from older releases have no installation ID. They belong to the installation that owns their bucket.
+    A record without an installation ID belongs to the installation that owns its bucket.
     """
     installation_id = stores.ownership.installation_id()
     for location in locations:

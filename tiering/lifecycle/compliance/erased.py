@@ -17,7 +17,7 @@ from tiering.lifecycle.plan.compliance import (
     ErasureRequest,
     successors_of,
 )
-from tiering.stores.ledger.compliance import erasure_certificate, erasure_rows
+from tiering.stores.ledger.compliance import erasure_rows
 from tiering.stores.opening import Stores
 
 _DATA_FILE_KEY = re.compile(r"/(lake/[^/]+/(?:year=.+|joined/[^/]+))$")
@@ -26,7 +26,7 @@ _DATA_FILE_KEY = re.compile(r"/(lake/[^/]+/(?:year=.+|joined/[^/]+))$")
 def read_registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRegistry:
     """Return the registry that recognizes erased people by their hashed IDs. Read-only."""
     requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=is_synchronized)
-    return ErasureRegistry([*requests, *_find_unrecorded_requests(stores, requests)])
+    return ErasureRegistry([*requests, *find_unrecorded_requests(stores, requests)])
 
 
 def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dict[str, str | None]:
@@ -50,29 +50,12 @@ def read_certified_rewrites(stores: Stores) -> dict[str, str | None]:
         emptied: dict[str, str | None] = {key: new for key, new in record.successors.items() if new == ""}
         records.append(ErasedObjects(record.subject_hash, emptied))
     for stored in compliance_records.read_compliance_records(stores, ErasureCertificate):
-        records.append(ErasedObjects(stored.subject_hash, _list_rewrites(stored.certificate)))
+        records.append(ErasedObjects(stored.subject_hash, list_rewrites(stored.certificate)))
     return successors_of(records)
 
 
-def synchronize_records(stores: Stores) -> None:
-    """Copy all legal hold and erasure records to the locations that lack them.
-
-    Also create records for erasures that are so far only listed in the metadata database.
-    """
-    compliance_records.synchronize(stores)
-    records: list[compliance_records.Record] = []
-    recorded_requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=True)
-    for request in _find_unrecorded_requests(stores, recorded_requests):
-        if certificate := erasure_certificate(stores.warm, request.erasure_id):
-            records.append(ErasedObjects(request.subject_hash, _list_rewrites(certificate)))
-            records.append(ErasureCertificate(request.subject_hash, request.opened_at, certificate))
-        # The request goes last, because it marks the erasure as recorded. After a crash before it, all is repeated.
-        records.append(request)
-    compliance_records.add_compliance_records(stores, records)
-
-
-def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
-    """Build the missing external records for erasures that an older release only listed in the metadata database."""
+def find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
+    """Build a request for each erasure that the metadata database lists, but that is missing from `requests`."""
     recorded_keys = {(request.subject_hash, request.opened_at) for request in requests}
     unrecorded_requests = []
     for row in erasure_rows(stores.warm):
@@ -85,7 +68,7 @@ def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]
     return unrecorded_requests
 
 
-def _list_rewrites(certificate: Mapping[str, Any]) -> dict[str, str | None]:
+def list_rewrites(certificate: Mapping[str, Any]) -> dict[str, str | None]:
     """Map the S3 key of each file that a certificate lists as erased to the key of its rewrite.
 
     The value is "" if no rows remained, and None if the file was deleted without being rewritten.

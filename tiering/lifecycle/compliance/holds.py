@@ -36,8 +36,8 @@ def place_hold(
 
     Without `end`, the hold covers the one time range (unit) that starts at `begin`. Without `begin`, it covers the
     whole dataset. The hold also covers the dataset's parent and child tables, because their rows belong to the same
-    records. A second hold with the same start replaces the first, and can only extend its range. With `separate_holds`,
-    it does so only if it has the same reason.
+    records. Holds with different reasons are lifted separately. A second hold with the same start and reason replaces
+    the first, and can only extend its range.
 
     Returns:
         A warning for each location where the hold could not be recorded. The hold is in force nevertheless.
@@ -62,12 +62,11 @@ def place_hold(
     with _lock_current_holds(stores, actor) as changes:
         placed_at = server_time(stores.warm)
         in_force = holds_in_force(changes)
-        is_separate = stores.policies.defaults.separate_holds
         placements = []
         combined_holds = []
         for name in _family_names(stores, dataset):
             earlier = in_force.get((name, begin), [])
-            kept = [hold for hold in earlier if is_separate and hold.reason != reason]
+            kept = [hold for hold in earlier if hold.reason != reason]
             replaced = [hold for hold in earlier if hold not in kept]
             placement = HoldChange(name, _to_utc(begin), placed_at, reason, actor, _times_of(replaced), _to_utc(end))
             placements.append(replace(placement, range_end=held_until([placement, *replaced])))
@@ -96,7 +95,7 @@ def lift_hold(
     with _lock_current_holds(stores, actor) as changes:
         in_force = holds_in_force(changes)
         holds = {name: in_force[name, begin] for name in _family_names(stores, dataset) if (name, begin) in in_force}
-        _require_one_case(stores, _hold_name(dataset, begin), holds.get(dataset, []), case)
+        _require_one_case(_hold_name(dataset, begin), holds.get(dataset, []), case)
         lifts = []
         for name, placements in holds.items():
             if ended := [hold for hold in placements if case in (None, hold.reason)]:
@@ -115,9 +114,9 @@ def lift_hold(
     return problems
 
 
-def _require_one_case(stores: Stores, name: str, placements: Sequence[HoldChange], case: str | None) -> None:
+def _require_one_case(name: str, placements: Sequence[HoldChange], case: str | None) -> None:
     reasons = sorted({placement.reason for placement in placements})
-    if case is None and len(reasons) > 1 and stores.policies.defaults.separate_holds:
+    if case is None and len(reasons) > 1:
         cause = f"{len(reasons)} holds have this name"
     elif case is not None and reasons and case not in reasons:
         cause = f"no hold with this name was placed for {case!r}"
@@ -212,7 +211,7 @@ def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False, required
         changes = compliance_records.read_compliance_records(stores, HoldChange)
         pending_changes = _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
         return [_describe_change(change) for change in pending_changes]
-    compliance_records.synchronize(stores, HoldChange.KIND, required_for=required_for)
+    compliance_records.synchronize_records(stores, HoldChange.KIND, required_for=required_for)
     with _lock_holds(stores):
         applied_changes = _apply_records(stores, actor)
     if applied_changes:
@@ -232,7 +231,7 @@ def _lock_current_holds(stores: Stores, actor: str) -> Iterator[list[HoldChange]
     """Lock the legal holds, bring the metadata database up to date with their external records, and yield those
     records.
     """
-    compliance_records.synchronize(stores, HoldChange.KIND)
+    compliance_records.synchronize_records(stores, HoldChange.KIND)
     with _lock_holds(stores):
         _apply_records(stores, actor)
         yield compliance_records.read_compliance_records(stores, HoldChange, is_synchronized=True)
@@ -258,7 +257,7 @@ def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
 
 
 def _find_unrecorded_holds(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
-    """Build the missing external records for legal holds that an older release only wrote to the metadata database."""
+    """Build the missing external records for legal holds that were placed or lifted with SQL in `tiering.hold`."""
     placed_holds = {(change.dataset, change.begin, change.placed_at) for change in changes}
     ended_holds = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
     new_changes = []

@@ -7,10 +7,8 @@ data depends on it.
 
 - `check.py` refuses harmful edits, using the comparison in plan/definitions.py.
 - `pin.py` saves a definition, or applies a harmless edit.
-- `evidence.py` infers the definition if an older release did not save it.
 
-Tables and columns are compared by identifiers that survive a rename, or by name in a restored dump. If a dataset's time
-zone or parent table was edited before release 0.4.0, that edit cannot be detected, and the current value is saved.
+Tables and columns are compared by identifiers that survive a rename, or by name in a restored dump.
 
 Rejected alternatives:
 

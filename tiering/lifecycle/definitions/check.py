@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from tiering import errors
-from tiering.lifecycle.definitions import evidence
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.held_ranges import read_holds
@@ -21,6 +20,7 @@ from tiering.stores.ledger.columns import identify_columns, without_timeline
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.ownership import find_foreign_names
+from tiering.upgrade.definitions import infer_definition
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +42,8 @@ class DefinitionCheck:
 def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = False) -> DefinitionCheck:
     """Check that a dataset's table, key and time settings are still those under which its rows were moved.
 
-    MongoDB is only queried if the settings differ. An older release may have moved one table's rows under two dataset
-    names. With `is_untier`, each of these datasets may bring its own rows back.
+    MongoDB is only queried if the settings differ. With `is_untier`, a dataset may bring its own rows back even if
+    rows of the same table were also moved under another dataset name.
 
     Raises:
         PolicyError: Rows were moved with different settings or under another dataset name. Or the dataset is not
@@ -55,7 +55,7 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     source = _source_of(stores, dataset)
     present, names = source.identify(pinned)
 
-    # A dataset from an earlier release has no definition, but its table's identity is enough to detect a rename.
+    # A dataset's columns are recorded before its definition. The table's identity is enough to detect a rename.
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
     for namesake in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
@@ -70,7 +70,7 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
 
     if pinned is None and not is_untier:
         require_free_names(stores, dataset)
-    recorded = plan.follow_renames(pinned or source.recover(present, names), present, names)
+    recorded = plan.follow_renames(pinned or infer_definition(stores, dataset, present, names), present, names)
     edits = plan.find_edits(recorded, present)
     require_harmless_edits(stores, dataset, recorded, edits)
     source.require_time_format()
@@ -136,10 +136,6 @@ class _DatasetSource:
         """
         return Definition.of(self.dataset), {}
 
-    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
-        """Infer the key and time settings under which the rows were moved, if an older release did not save them."""
-        return present
-
     def require_time_format(self) -> None:
         """Raise PolicyError if data was moved with a time format that the policy no longer accepts."""
 
@@ -174,9 +170,6 @@ class _TableSource(_DatasetSource):
         )
         return present, {identity: name for columns in identities.values() for name, identity in columns.items()}
 
-    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
-        return evidence.recover_table(self.stores, self.dataset, present, names)
-
     def find_taken_names(self) -> list[str]:
         stores = self.stores
         name = self.dataset.name
@@ -198,9 +191,6 @@ class _CollectionSource(_DatasetSource):
                 identity = self.stores.hot_documents.collection_uuid(self.dataset.hot_collection)
                 present = replace(present, source_identity=identity)
         return present, {}
-
-    def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
-        return evidence.recover_documents(self.stores, self.dataset, present)
 
     def require_time_format(self) -> None:
         require_format(self.stores, self.dataset)

@@ -20,6 +20,9 @@ from .ownership import BOOKKEEPING_COLLECTIONS as BOOKKEEPING_COLLECTIONS
 from .ownership import looks_like_ours as looks_like_ours
 from .ownership import read_ownership as read_ownership
 from .ownership import survey_collections as survey_collections
+from .reads import find_departed as find_departed
+from .reads import require_no_conflict as require_no_conflict
+from .reads import require_no_conflict_among as require_no_conflict_among
 from .rewrite import read_kept_documents as read_kept_documents
 from .times import suggest_format as suggest_format
 from .trash import is_trash_collection as is_trash_collection

@@ -12,7 +12,7 @@ while the range was being exported.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence, Set
 from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
@@ -26,6 +26,7 @@ from tiering.lifecycle.documents.lake_documents import read_file_batches as read
 from tiering.lifecycle.documents.locations import DatasetCollection, movable_documents
 from tiering.lifecycle.documents.locations import hot_collection as hot
 from tiering.lifecycle.documents.locations import warm_collection as warm
+from tiering.lifecycle.documents.moved_writes import record_leaving_ids, require_transactions
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.effects import SourceChanged
@@ -98,13 +99,16 @@ def move_journal(context: MoveContext, source: DatasetCollection) -> MoveJournal
     """Return the journal in which a move records the documents it has copied. It is stored in the database of
     `source`.
     """
-    return MoveJournal(source.documents, context.unit, context.record.move_id)
+    return MoveJournal(source.documents, source.collection, context.unit, context.record.move_id)
 
 
-def record_copied(context: MoveContext, source: DatasetCollection, keys: Iterable[bytes]) -> None:
+def record_copied(context: MoveContext, source: DatasetCollection, keys: Collection[bytes]) -> None:
     """Record copied `_id`s in the move's journal. Call this before the copies become visible to readers."""
+    require_transactions(source)
     with hold_lease(context):
-        move_journal(context, source).record_copied(source.collection, keys)
+        if source == hot_collection_of(context):
+            record_leaving_ids(context.stores, context.dataset, keys)
+        move_journal(context, source).record_copied(keys)
 
 
 @contextmanager
@@ -324,7 +328,7 @@ def prepare_commit(
     """Record which documents a move has copied, so that they can be removed from the source after the commit.
 
     If the application has deleted some of them meanwhile, `steps` (copy and verify) are repeated first. Otherwise
-    queries would return the deleted documents again until the source is cleaned up. The steps are repeated only once,
+    other Iceberg engines would return the deleted documents until the next merge. The steps are repeated only once,
     so that continuous deletes cannot stall the move.
     """
     present_ids = source.read_ids(context.unit)

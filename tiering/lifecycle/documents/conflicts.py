@@ -1,4 +1,4 @@
-"""Find hot MongoDB documents that would lose data if they replaced the moved document with the same `_id`.
+"""Find hot MongoDB documents that differ from the moved document with the same `_id`, for no reason that is known.
 
 An upsert such as `$set` does not find a document that has been moved, so it inserts a new document with only the
 updated fields. This module finds such *conflicts* by comparing the two versions, and writes nothing. The moved version
@@ -24,12 +24,13 @@ from tiering.policy.spans import overlaps_any
 from tiering.stores.bson.batches import DIGEST_BYTES, RawBatch, document_keys, documents_by_key
 from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.typed import to_lake_batch
-from tiering.stores.bson.versions import is_conflict
 from tiering.stores.ledger.conflicts import list_resolutions
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
+from tiering.stores.mongo.move_journal import id_hash, list_journaled_units, read_unsettled
 from tiering.stores.mongo.remove import id_groups, ids_filter
 from tiering.stores.mongo.versions import may_have_any
+from tiering.stores.mongo.write_records import is_replacement
 from tiering.stores.opening import Stores
 
 MovedVersions = dict[bytes, tuple[bytes, Unit | None]]
@@ -72,7 +73,7 @@ class VersionPair:
 
 
 class ConflictFinder:
-    """Finds hot MongoDB documents that would lose data if they replaced the moved document with the same `_id`.
+    """Finds hot MongoDB documents that must not replace the moved document with the same `_id`.
 
     The list of moved time ranges is read once, on first use.
 
@@ -111,15 +112,30 @@ class ConflictFinder:
         records = self._stores.ledger.units(self._dataset.name, fingerprints=False)
         return [record for record in records if record.tier in (Tier.WARM, Tier.COLD)]
 
+    @cached_property
+    def _unsettled_hashes(self) -> set[bytes]:
+        """The hashed `_id`s of the documents that are on their way out of the hot collection, or back into it."""
+        hot = self._hot
+        names = list_journaled_units(hot.documents, hot.collection)
+        units = [record.unit for record in self.records if record.unit.name in names]
+        return set[bytes]().union(*(read_unsettled(hot.documents, hot.collection, unit) for unit in units))
+
     def is_open(self, pair: VersionPair) -> bool:
-        """Return whether the hot and moved versions of a document conflict, and the user has not resolved that yet."""
-        if not is_conflict(self._dataset.late, pair.hot, pair.moved):
+        """Return whether two versions of a document differ, and nothing shows that the hot one replaces the other."""
+        if self._dataset.late == "replace" or pair.hot == pair.moved:
             return False
-        return self.resolutions.isdisjoint(pair.digests)
+        if not self.resolutions.isdisjoint(pair.digests) or id_hash(pair.key) in self._unsettled_hashes:
+            return False
+        return not is_replacement(self._hot.documents, self._hot.collection, pair.hot)
 
     def conflicting_keys(self, keys: Collection[bytes]) -> set[bytes]:
         """Return the `_id` keys whose hot document has an unresolved conflict with its moved version."""
-        return {pair.key for pair in self.find_pairs(keys) if self.is_open(pair)}
+        return self.confirm({pair.key for pair in self.find_pairs(keys) if self.is_open(pair)})
+
+    def confirm(self, keys: Collection[bytes]) -> set[bytes]:
+        """Search again for conflicts that were found, because a move may have begun or ended during the search."""
+        finder = ConflictFinder(self._stores, self._dataset, self._ranges, self._required)
+        return {pair.key for pair in finder.find_pairs(keys) if finder.is_open(pair)}
 
     def find_conflicts_with(self, moved: RawBatch) -> set[bytes]:
         """Return the keys of the documents in `moved` that have an unresolved conflict with their hot version."""
@@ -133,7 +149,8 @@ class ConflictFinder:
         if not self.records:
             return
         keys: list[bytes] = []
-        for batch in self._hot.documents.read_matching(self._hot.collection, where or {}, ID_COLUMN, [ID_COLUMN]):
+        order = "" if where else ID_COLUMN  # a filter may have a better index
+        for batch in self._hot.documents.read_matching(self._hot.collection, where or {}, order, [ID_COLUMN]):
             keys += document_keys(batch)
             if len(keys) >= KEYS_PER_PASS:
                 yield from self.find_pairs(keys)

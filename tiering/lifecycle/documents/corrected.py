@@ -23,7 +23,8 @@ def commit_corrected_documents(context: MoveContext, connection: Connection, old
         withdraw_object(context, connection, old_copy)
         clear_superseded(connection, context.unit)
     warm = warm_collection_of(context)
-    count = warm.count(context.unit)  # of a cold unit, those that changed during its export
+    # The warm documents of a cold unit are those that changed during its export.
+    count = warm.count(context.unit) if old_copy.tier is Tier.COLD else context.record.row_count
     if count:
         size = warm.documents.size_bytes(warm.collection, count)
         context.put_unit(connection, UnitRecord(context.unit, Tier.WARM, warm.collection, False, count, size))

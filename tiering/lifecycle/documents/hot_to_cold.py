@@ -14,6 +14,7 @@ from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.conflicts import read_by_keys
 from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm, has_undone_copy, remove_copy
+from tiering.lifecycle.documents.moved_writes import update_validator
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold, write_document_file
@@ -60,6 +61,7 @@ class DocumentHotToCold(DocumentWarmToCold):
         """
         hot = collections.movable_documents_of(context)
         context = collections.prepare_commit(context, hot, collections.read_file_ids, (self.copy, self.verify))
+        update_validator(context.stores, context.dataset, keeps_ids=True)
         size_bytes = context.record.documents.copied_bytes
         with context.commit() as connection:
             collections.trash_superseded(context, connection)

@@ -12,6 +12,7 @@ from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.guard import ReplacementGuard
+from tiering.lifecycle.documents.moved_writes import update_validator
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import SinglePassTransitionEffects
@@ -86,6 +87,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
             lambda context: warm.read_ids(context.unit),
             (self.copy, self.verify),
         )
+        update_validator(context.stores, context.dataset, keeps_ids=True)
         record = context.record
         with context.commit() as connection:
             collections.trash_superseded(context, connection)

@@ -7,12 +7,15 @@ ObjectIds, which grow over time, but no file for random `_id`s.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache, partial
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from tiering import errors
+from tiering.lifecycle.integrity.checked_file import open_checked
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.model import Dataset, Unit
@@ -21,12 +24,15 @@ from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.bson.id_texts import comparable_bounds, comparable_texts, is_among
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import format_id, parse_id
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet import search
 
 log = logging.getLogger(__name__)
+
+_OBJECT_ID = "^[0-9a-f]{24}$"
 
 
 def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
@@ -73,12 +79,23 @@ def _cached_bounds(location: str) -> list[list[search.Bounds]]:
 
 
 def _search_file(stores: Stores, record: UnitRecord, sorted_texts: Sequence[str], wanted: pa.Array) -> list[str]:
-    key = stores.key(record.location)
     bounds = _cached_bounds(record.location)
-    if not bounds:
-        with stores.objects.open(key) as file:
+    with open_checked(stores, LiveObject.of_unit(record)) as file:
+        if not bounds:
             bounds.append([span and comparable_bounds(*span) for span in search.read_bounds(file, ID_COLUMN)])
-    if not (groups := search.candidate_row_groups(bounds[0], sorted_texts)):
-        return []
-    with stores.objects.open(key) as file:
+        if not (groups := search.candidate_row_groups(bounds[0], sorted_texts)):
+            return []
         return search.find_values(file, ID_COLUMN, groups, partial(is_among, wanted=wanted))
+
+
+def read_greatest_in_file(stores: Stores, record: UnitRecord) -> str:
+    """Return the greatest ObjectId in a Parquet file, in hex, or "" if it has none."""
+    greatest_id = ""
+    with open_checked(stores, LiveObject.of_unit(record)) as file:
+        for group, bounds in enumerate(search.read_bounds(file, ID_COLUMN)):
+            if bounds and re.fullmatch(_OBJECT_ID, bounds[1]):
+                greatest_id = max(greatest_id, bounds[1])
+            else:
+                is_object_id = partial(pc.match_substring_regex, pattern=_OBJECT_ID)
+                greatest_id = max([greatest_id, *search.find_values(file, ID_COLUMN, [group], is_object_id)])
+    return greatest_id

@@ -1,6 +1,6 @@
 """Merge MongoDB documents into a time range that was moved before they were inserted or changed.
 
-The newer version of a document wins, unless that would lose data of the older version (see guard.py).
+The newer version of a document wins, unless the two are in conflict (see guard.py).
 """
 
 from __future__ import annotations

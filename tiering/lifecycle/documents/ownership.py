@@ -1,8 +1,7 @@
 """Tell the MongoDB collections that Tiering created apart from application collections with similar names.
 
-Tiering labels its collections with a special marker index. Older releases did not, and a restore may omit indexes. Such
-collections are recognized from Tiering's metadata or from their time index, and get the marker at the next install. See
-docs/internals/architecture.md#ownership.
+Tiering labels its collections with a special marker index. A restore may omit indexes. Such collections are recognized
+from Tiering's metadata, and get the marker at the next install. See docs/internals/architecture.md#ownership.
 """
 
 from __future__ import annotations
@@ -17,13 +16,14 @@ from tiering.model import Dataset
 from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.definitions import has_been_installed, list_recorded_collections
-from tiering.stores.mongo.indexes import MARKER_INDEX, Index, is_legacy, is_own
+from tiering.stores.mongo.indexes import MARKER_INDEX, Index, is_own
 from tiering.stores.opening import Stores
+from tiering.upgrade.readers.mongo_indexes import is_unmarked_index
 
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
-BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks", "tiering_moves")
+BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks", "tiering_moves", "tiering_writes")
 
 
 @dataclass
@@ -65,7 +65,9 @@ def survey_collections(
 
     # The warm collection comes first, because it sets `needs_markers`, which decides for the other unmarked ones.
     for server, name, kind in sorted(listing, key=lambda entry: entry[1] != warm_name):
-        if kind != "collection" or (server.url, name) == (hot.url, dataset.hot_collection):
+        if kind == "view" and name.startswith("rehydrated_"):
+            is_ours = (server.collection_options(name) or {}).get("viewOn", f"stage_{name}") == f"stage_{name}"
+        elif kind != "collection" or (server.url, name) == (hot.url, dataset.hot_collection):
             is_ours = False
         elif name in recorded_names and name != warm_name:
             is_ours = True
@@ -75,9 +77,9 @@ def survey_collections(
             is_ours = True
         elif name == warm_name:
             is_recorded = name in recorded_names or (is_installed and not server.estimated_count(name))
-            is_ours = is_recorded or any(map(is_legacy, indexes))
+            is_ours = is_recorded or any(map(is_unmarked_index, indexes))
             ownership.needs_markers = is_ours
-        else:  # an earlier release's trash can be unknown to a restored ledger
+        else:  # trash without its marker can be unknown to a restored ledger
             is_ours = ownership.needs_markers and all(is_own(index) or index["name"] == "_id_" for index in indexes)
         if is_ours:
             ownership.own.append((server, name))
@@ -111,7 +113,8 @@ def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwne
     if ownership.needs_markers:
         # The warm collection is marked last, so `needs_markers` is still set after a killed run.
         for server, name in reversed(ownership.own):
-            server.mark_as_own(name)
+            if "viewOn" not in (server.collection_options(name) or {}):
+                server.mark_as_own(name)
     elif all(name != f"warm_{dataset.name}" for _, name in ownership.own):
         stores.warm_documents.mark_as_own(f"warm_{dataset.name}")
 
@@ -123,7 +126,7 @@ def looks_like_ours(server: MongoDatabase, name: str) -> bool:
     if not re.match(r"(warm|trash|rehydrated|stage_rehydrated)_", name):
         return False
     indexes = server.indexes(name)
-    return _has_marker(indexes) or any(map(is_legacy, indexes))
+    return _has_marker(indexes) or any(map(is_unmarked_index, indexes))
 
 
 def _has_marker(indexes: list[Index]) -> bool:

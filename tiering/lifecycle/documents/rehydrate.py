@@ -1,7 +1,7 @@
 """Load documents from Parquet files on S3 into temporary MongoDB collections for fast reading, and drop those again.
 
-Each collection is named `rehydrated_<dataset>_<start>_g<version>`. It is written under a staging name, verified by
-checksum and renamed atomically, so readers never see it incomplete. The cleanup job drops collections that a crash left
+Each copy is a view named `rehydrated_<dataset>_<start>_g<version>`, so it accepts no writes. The view is created once
+its collection is verified by checksum, so readers never see it incomplete. The cleanup job drops what a crash left
 behind. `tiering query` still reads the Parquet file, so the copy never causes duplicates.
 """
 
@@ -41,12 +41,17 @@ def collection_of(unit: Unit) -> str:
     return f"{PREFIX}{unit.dataset}_{unit.slug}_g{unit.generation}"
 
 
+def _names_of(view: str) -> tuple[str, str]:
+    """Return the names of a copy's view and of the collection behind it."""
+    return view, view.replace(PREFIX, STAGE_PREFIX, 1)
+
+
 class DocumentReadCopies:
     """Creates and drops temporary MongoDB collections that hold a copy of documents from S3, for fast reading."""
 
     def has_copy(self, stores: Stores, unit: Unit) -> bool:
         """Return whether the temporary collection for this time range exists. Someone may have dropped it manually."""
-        return stores.warm_documents.exists(collection_of(unit))
+        return all(map(stores.warm_documents.exists, _names_of(collection_of(unit))))
 
     @contextmanager
     def create(
@@ -66,7 +71,7 @@ class DocumentReadCopies:
             self.forget(stores, connection, dataset, record.unit.begin)
             require_unit_unchanged(connection, record)
             name = _write_collection(stores, dataset, record)
-            yield connection, name, stores.warm_documents.size_bytes(name, record.row_count)
+            yield connection, name, stores.warm_documents.size_bytes(_names_of(name)[1], record.row_count)
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
         """Drop a time range's temporary collection, and delete its record in the caller's transaction.
@@ -75,7 +80,8 @@ class DocumentReadCopies:
         """
         lock_copy(connection, dataset.name, begin)
         for copy in pop_copy_record(connection, dataset.name, begin):
-            stores.warm_documents.drop(copy.location)
+            for name in _names_of(copy.location):
+                stores.warm_documents.drop(name)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
         """Drop the temporary copies of S3 data that a crash left unrecorded in MongoDB.
@@ -89,22 +95,21 @@ class DocumentReadCopies:
             stores.warm.transaction("sweep copies of", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
         ):
             lock_copies(connection, dataset.name, shared=False)
-            known_names = {copy.location for copy in list_copies(connection, dataset.name)}
+            known_names = {name for copy in list_copies(connection, dataset.name) for name in _names_of(copy.location)}
             for server, name in read_ownership(stores, dataset).own:
                 if name.startswith((PREFIX, STAGE_PREFIX)) and name not in known_names and not dry_run:
                     server.drop(name)
 
 
 def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> str:
-    """Load a Parquet file's documents into a new MongoDB collection, verify them, and return the collection's name.
+    """Load a Parquet file's documents into a new MongoDB collection, verify them, and return the name of its view.
 
     Documents that have been replaced by newer versions are removed after the verification.
     """
     server = stores.warm_documents
     unit = record.unit
-    name = collection_of(unit)
-    stage = name.replace(PREFIX, STAGE_PREFIX, 1)
-    for leftover in (stage, name):
+    name, stage = _names_of(collection_of(unit))
+    for leftover in (name, stage):
         server.drop(leftover)
     server.mark_as_own(stage)
     server.prepare_collection(stage, time_field(dataset))
@@ -120,6 +125,5 @@ def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> s
         superseded = list_superseded(connection, dataset.name, unit.begin)
     for batch in server.find_batches(stage, [entry.key for entry in superseded]):
         server.remove_unchanged(stage, batch)
-    if server.exists(stage):  # an empty unit has no collection
-        server.rename(stage, name)
+    server.create_view(name, stage)
     return name

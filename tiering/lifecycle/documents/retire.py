@@ -9,8 +9,8 @@ keeps a journal:
 3. If a document is copied but not removed, the application has changed or deleted it. Its outdated copy is *withdrawn*:
    it is deleted from the warm collection, or hidden in the Parquet file until the next merge drops it.
 
-A copy is never withdrawn merely because the source lacks the document. A move without a journal (from release 0.4.0, or
-after a restore) keeps all its copies.
+A copy is never withdrawn merely because the source lacks the document. A move without a journal (as after a restore)
+keeps all its copies.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from tiering.lifecycle.documents.collections import (
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
 from tiering.lifecycle.documents.lake_documents import read_file_batches
 from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.documents.moved_writes import require_transactions, try_update_validator
 from tiering.lifecycle.documents.older_versions import hide_in_other_files
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
@@ -82,6 +83,9 @@ def retire_source(context: MoveContext) -> None:
     # A direct export always has a journal, by which these documents have just been withdrawn.
     if context.record.lake_file.object_key and context.record.kind is not MoveKind.HOT_TO_COLD:
         _record_superseded(context)
+
+    if context.record.transition is not Transition.WARM_TO_COLD:
+        try_update_validator(context.stores, context.dataset)
 
     # `has_unretired_source` is cleared last, so the next run repeats this function after a crash at any point.
     with hold_lease(context):
@@ -200,6 +204,7 @@ def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
     The move's lock is taken for a few batches at a time, so that another process need not wait until the end to take
     over.
     """
+    require_transactions(place)
     journal = move_journal(context, place)
     journal.create()
     trash = dict(_sources_with_trash(context)).get(place)

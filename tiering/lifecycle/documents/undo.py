@@ -15,14 +15,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections, locations, trash
-from tiering.lifecycle.documents.conflicts import KEYS_PER_PASS, ConflictFinder
+from tiering.lifecycle.documents.conflicts import KEYS_PER_PASS, ConflictFinder, whole_digest
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.retire import find_moved_ids, withdraw_cancelled_copies
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.model import Dataset, Tier, Transition, Unit
+from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.model.batching import batched
 from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_location import DocumentLocation, Side
@@ -31,6 +31,7 @@ from tiering.model.text import plural
 from tiering.model.versions import Cause, Change
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet
+from tiering.stores.ledger.conflicts import put_resolutions
 from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
@@ -104,23 +105,34 @@ class DocumentUndo:
         if plan.present.tier is not Tier.EXPIRED:  # documents that expired after the file are newer than its records
             excluded_ids |= _superseded_ids(context, connection)
 
+        may_conflict = plan.tier in (Tier.WARM, Tier.COLD) and context.dataset.late != "replace"
+
+        def insert_hot(batches: Iterable[RawBatch]) -> None:
+            for batch in batches:
+                if may_conflict:  # they replace the older versions that return
+                    put_resolutions(connection, context.dataset.name, map(whole_digest, batch.documents()))
+                _insert_missing(hot, [batch])
+
         # Nothing is overwritten, so the versions are inserted newest first: the warm ones, and then the trash.
         if is_updatable:
             if plan.tier is Tier.WARM:
-                _insert_missing(hot, _read_merged_documents(context, late_ids))
+                insert_hot(_read_merged_documents(context, late_ids))
             else:
-                _insert_missing(hot, warm.read(context.unit))
+                insert_hot(warm.read(context.unit))
         for item in plan.late:
             # What remains of the warm copy is newer than the last item, which has what first left the hot tier.
             if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:
-                _insert_missing(hot, warm.read(context.unit))
+                insert_hot(warm.read(context.unit))
             batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
                 batches = (
                     collections.without_ids(batch, warm.documents.find_keys(warm.collection, document_keys(batch)))
                     for batch in batches
                 )
-            _insert_missing(hot if item.is_in_hot_mongo else warm, batches)
+            if item.is_in_hot_mongo:
+                insert_hot(batches)
+            else:
+                _insert_missing(warm, batches)
         return len(late_ids - excluded_ids)
 
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
@@ -182,9 +194,13 @@ class DocumentUndo:
         changed.
         """
         count = locations.warm_collection(context.stores, context.dataset).count(unit)
-        # A cancelled correction may already have removed warm documents.
-        change = context.record.change if context.record.is_correction else Change(Cause.RECOUNT)
-        recount_unit(connection, unit, count, change)
+        move = context.record
+        if not move.is_correction:
+            recount_unit(connection, unit, count, Change(Cause.RECOUNT))
+        elif move.state is State.COPIED:  # it may have removed some documents, and has counted those lost before it
+            recount_unit(connection, unit, count + move.row_count, move.change)
+        elif move.state is not State.SEALED:
+            recount_unit(connection, unit, max(count, move.row_count), move.change)
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do nothing. Unlike a table's columns, a collection's columns come from the policy file and need no lookup."""

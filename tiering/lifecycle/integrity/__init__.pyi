@@ -1,6 +1,10 @@
+from .checked_file import BlockCache as BlockCache
+from .checked_file import CheckedFile as CheckedFile
+from .checked_file import open_checked as open_checked
 from .damage import check_object as check_object
 from .damage import compare_listing as compare_listing
 from .damage import record_check as record_check
+from .damage import report_damage as report_damage
 from .marks import EVERY_STORE as EVERY_STORE
 from .marks import advance_marks as advance_marks
 from .marks import declare_divergence as declare_divergence

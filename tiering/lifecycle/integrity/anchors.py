@@ -66,7 +66,7 @@ def find_unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[C
 def find_abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
     """List the saved audit hashes that mismatch because the metadata database was restored, and are not reconciled yet.
 
-    Hashes from older releases refer to no restore detection marker. Such a hash is listed if a restore is known
+    A hash whose restore detection marker cannot be read, as behind a delete marker, is listed if a restore is known
     (`went_back`), and the audit record at its position is missing or newer than the hash.
     """
     accepted_anchors = {anchor for acceptance in read_acceptances(stores.warm) for anchor in acceptance.anchors}

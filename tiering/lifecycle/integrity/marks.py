@@ -33,6 +33,7 @@ from tiering.model.kinds import select_by_kind
 from tiering.model.marks import SEQUENCES, Divergence, DivergenceKind, Mark
 from tiering.stores.hints import MOVED_LAKE_HINT
 from tiering.stores.ledger import marks as mark_ledger
+from tiering.stores.ledger.age_rule import put_age_rule_undecided
 from tiering.stores.ledger.installation import sample_lake_file
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.versions import mark_copied
@@ -177,6 +178,9 @@ def detect_used_lake(stores: Stores) -> None:
     if mark_ledger.is_ledger_unused(stores.warm):
         check = _MarkCheck(stores, only={LAKE})
         if any(divergence.kind is DivergenceKind.AHEAD for divergence in check.found):
+            # Only the lost ledger knew by which rule the lake's rows were kept.
+            with stores.warm.transaction("record", "the age rule") as connection:
+                put_age_rule_undecided(connection)
             mark_ledger.record_divergences(stores.warm, [marks.NEW_LEDGER], check.state.settled)
 
 

@@ -16,7 +16,7 @@ from os.path import commonprefix
 from tiering import errors
 from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, nearest_class, restore_ready_at
 from tiering.model import Dataset, StorageClass, Unit
-from tiering.model.table_time import read_bound
+from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects, record_restore_state
 from tiering.stores.ledger.units import append_audit
@@ -59,8 +59,8 @@ def find_objects(
 def _overlaps(
     stores: Stores, name: str, stored: tuple[datetime, datetime], begin: datetime | None, end: datetime | None
 ) -> bool:
-    dataset = stores.policies.dataset(name)
-    begin, end = (bound and read_bound(dataset, bound, stores.policies.defaults) for bound in (begin, end))
+    if dataset := stores.policies.dataset(name):
+        begin, end = (bound and on_clock(dataset, bound) for bound in (begin, end))
     return (end is None or stored[0] < end) and (begin is None or stored[1] > begin)
 
 

@@ -9,10 +9,11 @@ import logging
 from typing import Any
 
 from tiering import errors
+from tiering.lifecycle.integrity.checked_file import open_checked
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.model import Dataset, Form
 from tiering.stores.ledger.key_ranges import list_files_without_ranges, put_key_ranges
-from tiering.stores.ledger.object_checks import list_damaged
+from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.opening import Stores
@@ -26,14 +27,12 @@ _FILES_PER_COMMIT = 200
 
 def measure_key_ranges(stores: Stores, dataset: Dataset, record: UnitRecord) -> dict[int, tuple[Any, Any]]:
     """Read the minimum and maximum of each key column, except the time column, from a Parquet file on S3."""
-    with stores.objects.open(stores.key(record.location)) as file:
+    with open_checked(stores, LiveObject.of_unit(record)) as file:
         return read_value_ranges(file, set(dataset.key) - {dataset.time_column}, record.location)
 
 
 def record_missing_ranges(stores: Stores, dataset: Dataset) -> None:
-    """Record the minimum and maximum key values of the Parquet files that lack them, such as files from an older
-    release.
-    """
+    """Record the minimum and maximum key values of the Parquet files that lack them."""
     if dataset.form is not Form.TABLE:
         return
     with stores.warm.transaction("list key ranges of", dataset.name, read_only=True) as connection:

@@ -8,6 +8,7 @@ the warm table together.
 from __future__ import annotations
 
 import hashlib
+import shutil
 import tempfile
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
+from tiering.lifecycle.integrity.damage import report_damage, save_checksums
 from tiering.lifecycle.lake.key_ranges import measure_key_ranges
 from tiering.lifecycle.move_context import (
     MoveContext,
@@ -34,18 +36,22 @@ from tiering.lifecycle.move_context import (
     sum_piece_fingerprints,
     verify_copy,
 )
+from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import time_axis
 from tiering.model.versions import Change
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.policy.traits import dataset_traits
+from tiering.stores.bson.columns import ARRAYS_FOOTER
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.key_ranges import put_key_ranges
 from tiering.stores.ledger.move_details import DetailsRecord, LakeFileDetails, MoveDetails
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import MoveRecord, TrashStore, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
+from tiering.stores.objects.blocks import FileSummary
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import LakeFileDescription
@@ -92,6 +98,10 @@ class LocalLakeFile:
                 key, self.content, size, sha256, locked_until=locked_until, storage_class=storage_class
             )
         location = self.stores.location(key)
+        summary = FileSummary(size)
+        self.content.seek(0)
+        shutil.copyfileobj(self.content, summary)
+        save_checksums(self.stores, LiveObject(unit.dataset, unit, location, size, sha256), summary)
         return UnitRecord(
             unit,
             Tier.COLD,
@@ -185,7 +195,8 @@ def write_batches(
     expected_rows = expected_rows or context.record.row_count
     with ThreadPoolExecutor(1) as pool:
         table = pool.submit(ensure_table, stores, dataset, columns, [unit])
-        with write_lake_file(stores, dataset, batches, columns, description.footer, expected_rows) as file:
+        footer = {**description.footer, **(ARRAYS_FOOTER if dataset.has_nested_fields else {})}
+        with write_lake_file(stores, dataset, batches, columns, footer, expected_rows) as file:
             table.result()
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
             # The key is recorded before the upload, so that the sweep finds an open move that refers to the object.
@@ -379,7 +390,7 @@ def open_lake_file(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
     """Download a Parquet file from S3 into a temporary file, and verify its hash.
 
     Raises:
-        CorruptCopy: The size or hash differs from the recorded value.
+        CorruptCopy: The size or hash differs from the recorded value. The damage has been recorded.
         StoreFull: The scratch directory has no space for the file.
     """
     require_scratch_space(stores.scratch_dir, record.size_bytes, "download", str(record.unit))
@@ -391,10 +402,12 @@ def open_lake_file(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
         try:
             fetch_into(stores.objects, stores.key(record.location), file, record.size_bytes or STORED_BYTES_MAX)
         except errors.CorruptCopy as exc:
+            report_damage(stores, record.location, FindingCode.WRONG_HASH)
             raise errors.CorruptCopy(exc.operation, record.location, exc.cause, hint) from exc
         file.seek(0)
         digest: Any = hashlib.file_digest(file, "sha256")
         if record.sha256 and digest.hexdigest() != record.sha256:
+            report_damage(stores, record.location, FindingCode.WRONG_HASH)
             cause = (
                 f"the sha256 of {record.location} differs from the checksum that was recorded when the file was written"
             )

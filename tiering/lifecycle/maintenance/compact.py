@@ -4,8 +4,8 @@ The combined file replaces the small files in the Iceberg table. The small files
 primary copy (see docs/decisions/0013-compaction.md). The combined file is read back and verified by checksum before one
 transaction publishes it. If a crash comes first, the cleanup job deletes the unused file.
 
-A single file is rewritten too if it lacks a newer column that has a default. The same applies to files from older
-releases that have statistics for a UUID column or an oversized row group.
+A single file is rewritten too if it lacks a newer column that has a default. The same applies to a file with
+statistics for a UUID column or with an oversized row group, because query engines have trouble with both.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.documents.collections import sum_fingerprints
+from tiering.lifecycle.integrity.checked_file import open_checked
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.contents import as_raw_batch, fingerprint_file
 from tiering.lifecycle.lake.key_ranges import record_missing_ranges
@@ -41,18 +42,19 @@ from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.policy.traits import dataset_traits
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.types import columns_in_file
-from tiering.stores.bson.columns import RAW_COLUMN
+from tiering.stores.bson.columns import ARRAYS_FOOTER, RAW_COLUMN
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.lake.commit import change_files, lock_publisher
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted, put_compacted
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
-from tiering.stores.parquet.row_groups import has_oversized_groups
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.upgrade.readers.oversized_groups import has_oversized_groups
 
 log = logging.getLogger(__name__)
 
@@ -141,12 +143,13 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
 
 def _is_oversized(stores: Stores, file: LakeFile) -> bool:
     """Return whether a file has an oversized row group. An unreadable file is left to `fsck`."""
-    if file.row_group_count < 3:  # groups have always had at most 16 MiB on average
+    if file.row_group_count < 3:  # groups have at most 16 MiB on average
         return False
+    lake_object = LiveObject("", None, file.location, file.size_bytes, "")
     try:
-        with stores.objects.open(stores.key(file.location)) as content, open_parquet(content) as footer:
+        with open_checked(stores, lake_object) as content, open_parquet(content) as footer:
             return has_oversized_groups(footer.metadata)
-    except (errors.NotFound, errors.InDeepArchive, pa.ArrowException, OSError) as exc:
+    except (errors.NotFound, errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException, OSError) as exc:
         log.warning("The Parquet footer of %s was not read: %s", file.location, exc)
         return False
 
@@ -180,7 +183,11 @@ def _compact_group(
     records = [by_location[part.location] for part in group.parts if part.location in by_location]
     fingerprints: list[Fingerprint] = []
     part_batches = _read_parts(stores, dataset, records, columns, fingerprints)
-    with write_lake_file(stores, dataset, part_batches, columns) as file:
+    footer = None
+    if dataset.has_nested_fields:  # a part may lack that footer, so its columns are made again
+        part_batches = (to_lake_batch(as_raw_batch(batch[RAW_COLUMN]), dataset)[0] for batch in part_batches)
+        footer = ARRAYS_FOOTER
+    with write_lake_file(stores, dataset, part_batches, columns, footer) as file:
         receipt = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
 
     new_file = CompactedFile(

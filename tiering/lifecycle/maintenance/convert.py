@@ -26,7 +26,6 @@ from functools import cache, partial
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.correction import CorrectionRequest
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import drop_companions
@@ -46,20 +45,20 @@ from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
 from tiering.model import Column, Dataset, Kind, LakeColumn, State, Tier
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
-from tiering.model.migration import ChangeKind, Conversion, MigrationState
-from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
+from tiering.model.migration import REPLACED, TRUNCATED, Conversion, MigrationState
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import table_evidence, takeover
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.move_details import Remedy
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
 from tiering.stores.postgres.conversion import ConvertedValue, RowConverter
 from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 log = logging.getLogger(__name__)
 
@@ -128,7 +127,6 @@ def convert_dataset(
                 read_columns(dataset)  # this may need locks, so it must precede the transactions of the rewrite
                 retry_while_moving(convert_unit, correction, record.unit, converter)
                 progress(record.unit.name, len(units))
-            invalidate_cache(stores)  # a call that is repeated after the next commit has nothing left to write
             # This comes last. Until it commits, moves stay stopped, and a repeated call continues the conversion.
             state = replace(state, changes=(), conversion=replace(state.conversion, is_finished=True))
             with stores.warm.transaction("convert", dataset.name) as connection:
@@ -167,8 +165,7 @@ def preview_conversion(
     marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
     layout, evidence = record_changes(stores, dataset, warns=False)
     follow_columns(stores, dataset, layout)
-    settings = read_sql_settings(stores.hot, stores.warm)
-    state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request, settings.used)
+    state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request, fetch_database_times(stores.hot))
     casts = {
         column.field_id: partitions.quote_name(column.name)
         for column in layout.retyped
@@ -179,7 +176,6 @@ def preview_conversion(
     units = _list_pending_units(stores, dataset, converter) if converter.has_work else []
     if not units or conversion.discards_rows:
         return units, [], conversion.times
-    _warn_of_kept_utc(stores, dataset, converter, settings)
     newest = max(units, key=lambda record: record.unit.begin)
     if newest.tier is Tier.COLD:
         readable.require_all_readable(stores, [newest], now)
@@ -310,7 +306,7 @@ def _apply_answers(
         unchanged = {column.field_id: partitions.quote_name(column.name) for column in answered}
         return state, replace(last, expressions=last.expressions | unchanged | expressions), settled
 
-    if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
+    if request.discards_rows and all(change.cause not in (TRUNCATED, REPLACED) for change in state.changes):
         hint = f"To delete rows in every tier, run `tiering delete {dataset.name} --where CONDITION`."
         raise errors.BadArgument(
             "convert",
@@ -370,13 +366,6 @@ def _choose_times(dataset: Dataset, layout: ColumnLayout, settled: Set[int], tim
     return times
 
 
-def _warn_of_kept_utc(stores: Stores, dataset: Dataset, converter: RowConverter, settings: SqlSettings) -> None:
-    if converter.conversion.expressions and settings.used != settings.database:
-        with stores.warm.transaction("convert", dataset.name) as connection:
-            if converter.may_differ_in_psql(connection, settings.database):
-                log.warning("%s", settings.warning)
-
-
 def _retype_columns(
     columns: Sequence[LakeColumn], retyped: Sequence[Column]
 ) -> tuple[list[LakeColumn], dict[int, int]]:
@@ -400,8 +389,9 @@ def _record_request(
 ) -> TableEvidence:
     """Validate the options of `tiering convert`, and save them in one transaction together with any new columns."""
     layout, evidence = record_changes(stores, dataset, warns=False)
-    settings = read_sql_settings(stores.hot, stores.warm)
-    state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request, settings.used)
+    state, conversion, settled = _apply_answers(
+        dataset, layout, evidence.state, request, fetch_database_times(stores.hot)
+    )
     source, old_columns = _read_columns(stores, dataset)
     has_moved_rows = _has_moved_rows(stores, dataset)
 
@@ -426,7 +416,6 @@ def _record_request(
 
     if rebuilds := converter.has_work and bool(has_moved_rows or conversion.number):
         _require_rebuildable(stores, dataset, converter, now)
-        _warn_of_kept_utc(stores, dataset, converter, settings)
     with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, Lock.COLUMNS.format(dataset.name))
         if rebuilds:
@@ -458,7 +447,7 @@ def _record_request(
         }
         details = {option: list(values) for option, values in names.items()} | {"discard_rows": request.discards_rows}
         append_audit(connection, actor, "convert", dataset.name, None, details)
-    return TableEvidence(evidence.version + 1, state, sample)
+    return TableEvidence(evidence.version + 1, state, sample, state)
 
 
 def _build_converter(columns: Sequence[LakeColumn], state: MigrationState) -> RowConverter:

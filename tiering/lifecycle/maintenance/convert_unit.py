@@ -27,7 +27,7 @@ from tiering.lifecycle.move_context import (
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.batch_conversion import BatchConversion
@@ -58,6 +58,7 @@ def convert_unit(request: CorrectionRequest, unit: Unit, converter: RowConverter
 class _TableConversion(RewriteEffects):
     converter: RowConverter
 
+    kind = MoveKind.CONVERT
     operation = action = "convert"
     noun = "a conversion"
 

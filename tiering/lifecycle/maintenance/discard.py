@@ -21,7 +21,7 @@ from tiering.lifecycle.planning.hot_survey import count_late_rows, read_grid
 from tiering.lifecycle.planning.survey import list_remaining_units
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import DROPPED_TABLE_GUIDE, is_dropped
-from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
+from tiering.model import Dataset, Residence, State, Tier, Unit
 from tiering.model.hints import LIFT_HOLD_HINT, RUN_AGAIN_HINT
 from tiering.model.text import format_time
 from tiering.model.unfinished import UnfinishedWork, WorkKind
@@ -29,7 +29,7 @@ from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ExpiryDetails
-from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, UnitRecord
 from tiering.stores.ledger.unfinished import close_work, open_work
 from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.opening import Stores
@@ -167,7 +167,7 @@ def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str
             unit = replace(unit, generation=unit.generation + 1)
         details = ExpiryDetails(is_discard=True, is_accepted=True)
         source = sealed_table or record.location
-        move = takeover.insert_move(connection, unit, Transition.EXPIRE, State.SEALED, source, details)
+        move = takeover.insert_move(connection, unit, MoveKind.EXPIRE, State.SEALED, source, details)
         context = MoveContext(stores, dataset, move, now, actor)
         require_no_hold(context, connection, "discard")
         context.advance(connection, State.VERIFIED, row_count=row_count or record.row_count)

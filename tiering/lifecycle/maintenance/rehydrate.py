@@ -21,7 +21,7 @@ from tiering.lifecycle.retries import retry_while_moving, with_attempts
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.model.table_time import read_bound
+from tiering.model.table_time import on_clock
 from tiering.model.text import format_time
 from tiering.policy.spans import add_span
 from tiering.stores.ledger.read_copies import CopyRecord, extend_copy, list_copies, lock_copy, put_copy
@@ -75,8 +75,7 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
     residences, _ = survey_dataset(stores, dataset)
     with stores.warm.transaction("list copies of", dataset.name, read_only=True) as connection:
         copies = {copy.unit.begin: copy.unit.generation for copy in list_copies(connection, dataset.name)}
-    begin, end = (read_bound(dataset, bound, stores.policies.defaults) for bound in (begin, end))
-    return plan_rehydration(residences, copies, begin, end)
+    return plan_rehydration(residences, copies, on_clock(dataset, begin), on_clock(dataset, end))
 
 
 def prepare_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:

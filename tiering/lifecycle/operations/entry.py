@@ -7,11 +7,11 @@ lock is lost, all further writes of the operation fail.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from tiering import errors
-from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.cache import invalidate_cache, invalidate_if_killed
 from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
@@ -23,8 +23,12 @@ from tiering.stores.advisory_locks import Lock
 from tiering.stores.fence import RunningOperation
 from tiering.stores.ledger.trash import has_open_erasure
 from tiering.stores.opening import Stores
+from tiering.upgrade.steps import run_upgrade_steps
 
 log = logging.getLogger(__name__)
+
+# A reconciliation runs the steps once it has paused the moves. An adoption's lock also covers restores of documents.
+_WITHOUT_UPGRADE_STEPS = (Operation.RECONCILE, Operation.ADOPT)
 
 
 @contextmanager
@@ -54,27 +58,35 @@ def begin_operation(
     keys = [lock.format(running.subject) for lock in Lock if lock in wanted_locks]
     running.watches_writes = bool(keys or operation.after)
 
-    try:
-        with ExitStack() as held:
-            for key in keys:
-                lock = stores.warm.hold_session_lock(key, running.name, running.subject, wait_seconds)
-                running.lock_checks.append(held.enter_context(lock))
-            if not dry_run:
-                _require_stores(stores, operation, actor, needs)
-            _require_datasets(stores, operation, datasets, blocks_erasures=blocks_erasures)
-            log.debug("began operation=%s subject=%s", operation.name, running.subject)
-            stores.warm.fence.running.append(running)
-            held.callback(stores.warm.fence.running.remove, running)
-            yield
-        if running.lost_lock:  # the body has taken the error for that of one unit, and has gone on
-            raise running.lost_lock
-    except BaseException:
+    cancel_invalidation: Callable[[], None] = lambda: None  # noqa: E731
+    with ExitStack() as watched:
         try:
-            _follow_up(stores, operation, running, frozenset())
-        except errors.TieringError as exc:  # it would hide the error that stopped the operation
-            log.warning("%s", exc)
-        raise
-    _follow_up(stores, operation, running, needs)
+            with ExitStack() as held:
+                for key in keys:
+                    lock = stores.warm.hold_session_lock(key, running.name, running.subject, wait_seconds)
+                    running.lock_checks.append(held.enter_context(lock))
+                if not dry_run:
+                    _require_stores(stores, operation, actor, needs)
+                    if operation not in _WITHOUT_UPGRADE_STEPS:
+                        run_upgrade_steps(stores)
+                _require_datasets(stores, operation, datasets, blocks_erasures=blocks_erasures)
+                if After.CACHE in operation.after and not dry_run:
+                    cancel_invalidation = watched.enter_context(invalidate_if_killed(stores))
+                log.debug("began operation=%s subject=%s", operation.name, running.subject)
+                stores.warm.fence.running.append(running)
+                held.callback(stores.warm.fence.running.remove, running)
+                yield
+            if running.lost_lock:  # the body has taken the error for that of one unit, and has gone on
+                raise running.lost_lock
+        except BaseException:
+            try:
+                _follow_up(stores, operation, running, frozenset())
+                cancel_invalidation()
+            except errors.TieringError as exc:  # it would hide the error that stopped the operation
+                log.warning("%s", exc)
+            raise
+        _follow_up(stores, operation, running, needs)
+        cancel_invalidation()
 
 
 def _require_stores(stores: Stores, operation: Operation, actor: str, needs: frozenset[str]) -> None:

@@ -1,6 +1,6 @@
 from .ages import age_reference as age_reference
 from .ages import describe_held_back as describe_held_back
-from .ages import list_overdue_units as list_overdue_units
+from .ages import is_past_retention as is_past_retention
 from .audit import ChainLink as ChainLink
 from .audit import find_breaks as find_breaks
 from .columns import DECIMAL_DIGITS_MAX as DECIMAL_DIGITS_MAX

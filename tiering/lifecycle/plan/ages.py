@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
-from tiering.model import Dataset, Residence, Tier
+from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.model.table_time import off_clock, on_clock
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import in_utc, subtract_span
@@ -24,6 +25,9 @@ SKEW_MAX = timedelta(hours=1)
 """How far the time of a run may be past the confirmed time, because two correct clocks differ slightly."""
 
 
+_cutoff = lru_cache(maxsize=64)(subtract_span)  # thousands of time ranges share one cutoff
+
+
 def age_reference(dataset: Dataset, newest_row_at: datetime | None, now: datetime) -> datetime | None:
     """Return the time, on the dataset's clock, up to which ages are measured for moves."""
     if dataset.ages_by_calendar:
@@ -34,6 +38,12 @@ def age_reference(dataset: Dataset, newest_row_at: datetime | None, now: datetim
 def newest_row_reference(dataset: Dataset, newest_row_at: datetime | None, now: datetime) -> datetime | None:
     """Return the time of the newest row, or `now` on the dataset's clock if that is earlier. None without rows."""
     return None if newest_row_at is None else min(on_clock(dataset, now), in_utc(newest_row_at))
+
+
+def is_past_retention(dataset: Dataset, unit: Unit, expiry_reference: datetime | None) -> bool:
+    """Return whether the policy no longer keeps a time range. The reference is from `read_expiry_reference`."""
+    retention = dataset.policy.retention
+    return retention is not None and expiry_reference is not None and unit.end <= _cutoff(expiry_reference, retention)
 
 
 def confirm_time(server_now: datetime, known_at: datetime) -> datetime:

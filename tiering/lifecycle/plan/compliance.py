@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any, ClassVar
 
 from tiering.model import Dataset
@@ -32,7 +33,7 @@ class HoldChange:
     Attributes:
         placed_at: When the hold was placed, which also identifies it. None if this record only lifts a hold.
         ends: The `placed_at` times of the holds that this record lifts or replaces. This field orders the records.
-        range_end: The end of the held time range. Records from older releases have none.
+        range_end: The end of the held time range. None if it could not be looked up yet.
     """
 
     KIND: ClassVar[str] = "holds"
@@ -116,6 +117,7 @@ def held_until(placements: Iterable[HoldChange]) -> datetime | None:
 
 def combine_holds(placements: Sequence[HoldChange]) -> HoldChange:
     """Return the first of several legal holds on one target, with the reasons of all and the longest range."""
+    placements = sorted(placements, key=attrgetter("placed_at"))  # the records are listed in the order of their hashes
     reasons = dict.fromkeys(placement.reason for placement in placements)
     return replace(placements[0], reason="; ".join(reasons), range_end=held_until(placements))
 
@@ -202,8 +204,8 @@ class ErasedSubject:
 class ErasureRegistry:
     """Recognizes erased people by their keyed hashes.
 
-    All new erasures share one salt, so checking a value takes one hash computation, however many people were erased.
-    Earlier releases used a separate salt for each erasure, and each such erasure adds one more computation.
+    A new erasure reuses a known salt, so checking a value takes one hash computation for each distinct salt, however
+    many people were erased.
     """
 
     def __init__(self, requests: Iterable[ErasureRequest]) -> None:

@@ -14,7 +14,7 @@ from datetime import datetime
 from enum import Enum
 
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.ages import age_reference, describe_held_back, newest_row_reference
+from tiering.lifecycle.plan.ages import age_reference, describe_held_back, is_past_retention, newest_row_reference
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.lifecycle.plan.waiting import describe_waiting
@@ -108,7 +108,7 @@ class _UnitCase:
 
     @property
     def is_past_retention(self) -> bool:
-        return self.clock.is_past(self.home.unit.end, self.policy.retention, self.clock.expiry_reference)
+        return is_past_retention(self.dataset, self.home.unit, self.clock.expiry_reference)
 
 
 def plan_moves(

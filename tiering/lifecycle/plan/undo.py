@@ -12,7 +12,8 @@ from tiering.model.buckets import is_object_url
 from tiering.model.document_location import DocumentLocation, without_range
 from tiering.model.trash_name import SHORT_TAG
 from tiering.model.versions import Cause, Place, Version
-from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
+from tiering.stores.ledger.records import MoveKind, MoveRecord, TrashRecord, TrashStore, UnitRecord
+from tiering.upgrade.readers.released_history import infer_move_history, is_result_table
 
 
 class TrashRole(Enum):
@@ -25,9 +26,7 @@ class TrashRole(Enum):
     REPLACED = auto()
     """The older versions of documents that the move replaced."""
     RESULT = auto()
-    """All rows of the time range as they were after the move. Releases up to 0.4 rewrote Parquet files from such a
-    table.
-    """
+    """All rows of the time range as they were after the move."""
     OTHER = auto()
 
 
@@ -104,8 +103,9 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     if item.store == TrashStore.HOT or item.is_in_hot_mongo:
         return TrashRole.COPY if move.kind is MoveKind.HOT_TO_COLD else TrashRole.LATE
     if item.store == TrashStore.WARM:
-        purpose = item.location.rpartition("_")[2]
-        return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(purpose, TrashRole.COPY)
+        if is_result_table(item.location):
+            return TrashRole.RESULT
+        return TrashRole.OTHER if item.location.endswith("_late") else TrashRole.COPY
     # What remains is in warm MongoDB. A location without a time range is a collection of replaced versions.
     if DocumentLocation.parse(item.location).span is None:
         return TrashRole.REPLACED
@@ -226,48 +226,14 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord], versions: Seq
         if is_replaced or (version.place in (Place.HOT, Place.EMPTY) and version.cause is not Cause.UNDO_DELETE):
             return list(history.values())
         move = moves_by_id.get(version.move_id)
-        if move and _is_in_effect(move) and version.cause is not Cause.UNDO_DELETE:
+        if move and move.is_in_effect and version.cause is not Cause.UNDO_DELETE:
             history[move.move_id] = move
             if move.transition is Transition.HOT_TO_WARM:
                 return list(history.values())
     if not history:
-        return _unrecorded_history(record, moves)
+        return infer_move_history(record, moves)
     earlier_moves = [move for move in moves if move.move_id < min(history)]
-    return [*history.values(), *_unrecorded_history(None, earlier_moves)]
-
-
-def _is_in_effect(move: MoveRecord) -> bool:
-    is_hot_only = move.is_correction and move.details.superseded is None
-    return not (move.details.undone_generation or is_hot_only or move.state in OPEN_STATES)
-
-
-def _unrecorded_history(record: UnitRecord | None, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-    """Like `_move_history`, for the moves of releases before 0.9.0. `record` is None if later moves explain it."""
-    history: list[MoveRecord] = []
-    generations = set()
-    for move in sorted(moves, key=lambda move: -move.move_id):
-        if generation := move.details.undone_generation:
-            generations.add(generation)
-            if move.kind is MoveKind.HOT_TO_COLD:
-                break
-        elif _is_in_effect(move):
-            history.append(move)
-            if move.transition is Transition.HOT_TO_WARM:
-                break
-
-    if record is None:
-        return history
-    # If the last move or undo does not explain the unit's generation and tier, a reconciliation or another repair has
-    # replaced the copy, and the trash of these moves does not lead back from it.
-    if not history or record.unit.generation not in {history[0].unit.generation, *generations}:
-        return []
-    return history if _tier_after(history[0]) is record.tier else []
-
-
-def _tier_after(move: MoveRecord) -> Tier:
-    if move.transition is Transition.EXPIRE:
-        return Tier.EXPIRED
-    return Tier.COLD if is_object_url(move.target) else Tier.WARM
+    return [*history.values(), *infer_move_history(None, earlier_moves)]
 
 
 def _trash_by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:

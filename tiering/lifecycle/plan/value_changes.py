@@ -5,13 +5,14 @@ The comparison uses the catalog and a sample of rows, and tries to ignore ordina
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import mode
 
 from tiering.model import Column, Dataset
 from tiering.model.migration import (
+    REKEYED,
     REPLACED,
     TRUNCATED,
     ChangeKind,
@@ -99,6 +100,46 @@ class ColumnComparison:
 
 
 @dataclass(frozen=True, slots=True)
+class Successors:
+    """A new sample of a table in which nearly all rows of the old sample can no longer be found by key and time.
+
+    Either an UPDATE has changed their keys or times, or the application has deleted them and inserted others.
+    """
+
+    dataset: Dataset
+    old_sample: Sequence[SampledRow]
+    new_sample: Sequence[SampledRow]
+
+    def are_updated_rows(self) -> bool:
+        """Return whether a few new transactions wrote about as many rows, which are not simply the next ones in time.
+
+        Rows that are deleted and inserted again in bulk look the same, and leave the moved rows behind just as well.
+        """
+        row_counts = Counter(row.xmin for row in self.new_sample if self._is_newer(row))
+        rows = [row for row in self.new_sample if row_counts[row.xmin] > GROUP_ROWS_MIN]
+        half = len(self.old_sample) / 2
+        if len(rows) < max(half, BULK_ROWS_MIN):
+            return False
+        axis = time_axis(self.dataset)
+        last_day = max(axis.day_of(row.time) for row in self.old_sample)
+        earlier_count = sum(axis.day_of(row.time) < last_day for row in rows)
+        return earlier_count > len(rows) / 2 or self._keep_values(rows)
+
+    def _is_newer(self, row: SampledRow) -> bool:
+        """Return whether a row was written after those of the old sample. Transaction IDs wrap around."""
+        return all(0 < (int(row.xmin) - int(old.xmin)) % 2**32 < 2**31 for old in self.old_sample)
+
+    def _keep_values(self, rows: Sequence[SampledRow]) -> bool:
+        """Return whether the rows still have the old sample's IDs, or other values that tell rows apart."""
+        for field_id in self.old_sample[0].hashes:
+            old_hashes = {row.hashes.get(field_id) for row in self.old_sample}
+            kept_hashes = old_hashes.intersection(row.hashes.get(field_id) for row in rows)
+            if len(kept_hashes) > 0.9 * len(self.old_sample):
+                return True
+        return False
+
+
+@dataclass(frozen=True, slots=True)
 class TableComparison:
     """Detects migrations by comparing a table's current definition and sample rows with those that were recorded
     earlier.
@@ -110,6 +151,8 @@ class TableComparison:
         default_hashes: The hash of each new column's initial default.
         watches_updates: Whether a bulk UPDATE counts as a sign of a migration, rather than of a corrected data load.
         referring_columns: The foreign key columns by name, each with whether it is `ON DELETE SET DEFAULT`.
+        is_blind: Whether there is a sample that the reader may not see.
+        successors: What the table has instead, if nearly all sampled rows are gone.
     """
 
     state: MigrationState
@@ -122,6 +165,8 @@ class TableComparison:
     default_hashes: Mapping[int, int | None]
     watches_updates: bool
     referring_columns: Mapping[str, bool]
+    is_blind: bool = False
+    successors: Successors | None = None
 
     def find_changes(self) -> Iterator[ValueChange]:
         """Yield the table's changes that have not been applied to the moved rows: new values, new types, or a
@@ -131,8 +176,12 @@ class TableComparison:
         known = {(change.kind, change.field_id): change for change in self.state.changes}
         if self.state.is_replaced or self._is_replaced():
             yield ValueChange(ChangeKind.ROWS, 0, REPLACED)
-        elif (ChangeKind.ROWS, 0) in known or self._is_truncated():
+        elif self._is_truncated():
             yield ValueChange(ChangeKind.ROWS, 0, TRUNCATED)
+        elif change := known.get((ChangeKind.ROWS, 0)):
+            yield change
+        elif self.successors and self.successors.are_updated_rows():
+            yield ValueChange(ChangeKind.ROWS, 0, REKEYED)
         for column in self.stored:
             field_id = column.field_id
             if field_id in self.facts.columns and before.columns:
@@ -168,7 +217,7 @@ class TableComparison:
         before = self.state.facts
         if before.identity in ("", self.facts.identity) or self._has_sampled_rows():
             return False
-        if not before.sealed_identity:  # release 0.4.0 did not record it
+        if not before.sealed_identity:  # without it, only the sample tells a replacement from a restore
             return self.sample_size > 0
         return before.sealed_identity == self.facts.sealed_identity
 
@@ -257,6 +306,8 @@ class TableComparison:
         if self._is_relabelled(field_id) and values.keeps_distinctions:
             return None
         if self._is_rewritten(field_id):
+            if self.is_blind:
+                return "was rewritten, possibly with other values"
             has_lost_keys = column.name in self.key and self.sample_size and before.identity == self.facts.identity
             if not self.pairs and (has_lost_keys or (self._has_new_type(field_id) and field_id not in self.retyped)):
                 return "was rewritten, and no sampled row shows how"

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering.errors import BadArgument
-from tiering.model import Plan, Residence, Tier, Unit
+from tiering.model import Dataset, Plan, Residence, Tier, Unit
+from tiering.model.table_time import on_clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,13 @@ class TimeRange:
                 "the time range ends before it begins",
                 "Give an end that is after the start.",
             )
+
+    def on_clock_of(self, dataset: Dataset) -> TimeRange:
+        """Return this period on the dataset's clock, on which the bounds of its units are given."""
+        bounds = [bound and on_clock(dataset, bound) for bound in (self.begin, self.end)]
+        if bounds[0] and bounds[1]:
+            return TimeRange(min(bounds[0], bounds[1]), max(bounds[0], bounds[1]))  # local time repeats in autumn
+        return TimeRange(*bounds)
 
     def touches(self, unit: Unit) -> bool:
         """Return whether the time range of `unit` overlaps this period."""

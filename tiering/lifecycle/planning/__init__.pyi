@@ -1,3 +1,4 @@
+from .age_rule import with_age_rule as with_age_rule
 from .expiry_time import read_expiry_reference as read_expiry_reference
 from .first_survey import survey_first_run as survey_first_run
 from .hot_survey import read_grid as read_grid

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from tiering.lifecycle.plan import ages
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.model import Dataset, Residence
 from tiering.model.table_time import on_clock
 from tiering.stores.ledger.confirmed_time import read_clock
@@ -16,7 +17,7 @@ def read_expiry_reference(
     stores: Stores, dataset: Dataset, residences: Sequence[Residence], newest_row_at: datetime | None, now: datetime
 ) -> datetime | None:
     """Return the time, on the dataset's clock, up to which ages are measured for expiry. None if nothing may expire."""
-    if not dataset.ages_by_calendar:
+    if not with_age_rule(stores, dataset).ages_by_calendar:
         return ages.newest_row_reference(dataset, newest_row_at, now)
     if dataset.policy.retention is None:
         return None

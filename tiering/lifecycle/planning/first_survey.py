@@ -13,6 +13,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.plan.ages import age_reference
 from tiering.lifecycle.plan.grid import UnitGrid
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.row_survey import count_rows
 from tiering.model import Dataset, Form, Span, Transition, Unit
 from tiering.model.time_axis import DATED_RANGE
@@ -35,6 +36,7 @@ class FirstMove:
 
 def survey_first_run(stores: Stores, root: Dataset, now: datetime) -> list[FirstMove] | None:
     """List what a first run would do with a table or collection. Return None if its table is still to be created."""
+    root = with_age_rule(stores, root)
     if root.form is Form.DOCUMENTS:
         place = locations.movable_documents(stores, root)
         newest = place.documents.newest_time(place.collection, place.time_field)

@@ -13,6 +13,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome, describe_shift, plan_placement
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.model import Dataset, Heat, Residence
 from tiering.stores.ledger import placement
@@ -73,7 +74,9 @@ def score_dataset(
     residences, newest = surveyed or survey_dataset(stores, dataset, is_routine=True)
     dataset_heat = read_heat(heat, dataset.name, now)
     pins = placement.list_pins(stores.warm, dataset.name)
-    return plan_placement(dataset, stores.policies.placement, residences, newest, dataset_heat, pins, now)
+    return plan_placement(
+        with_age_rule(stores, dataset), stores.policies.placement, residences, newest, dataset_heat, pins, now
+    )
 
 
 def place_dataset(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, dry_run: bool) -> AppliedPlacement:

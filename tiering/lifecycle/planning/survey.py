@@ -21,6 +21,7 @@ from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.hot_survey import PARTITIONS_AT_ONCE, HotSurvey, query_existing_tables, survey_hot_table
 from tiering.lifecycle.planning.row_survey import (
@@ -299,6 +300,7 @@ def plan_dataset(
 
     With `is_routine`, large tables are estimated instead of scanned.
     """
+    dataset = with_age_rule(stores, dataset)
     residences, newest = survey_dataset(stores, dataset, is_routine=is_routine, now=now)
     pins = read_active_pins(stores, dataset, now)
     kinds = transitions or tuple(Transition)
@@ -338,7 +340,12 @@ def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence
         relative_residences, _ = survey_dataset(stores, relative, is_routine=True)
         # One clock for all: without hot rows, each member would measure ages against its own newest unit.
         relative_plan = plan_moves(
-            relative, relative_residences, plan.expiry_reference, plan.now, [Transition.EXPIRE], late_rows=late_rows
+            with_age_rule(stores, relative),
+            relative_residences,
+            plan.expiry_reference,
+            plan.now,
+            [Transition.EXPIRE],
+            late_rows=late_rows,
         )
         relative_plans.append(relative_plan)
     return hold_back_expiries(plan, residences, relative_plans)

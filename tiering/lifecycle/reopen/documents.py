@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Set
 from dataclasses import replace
 from datetime import datetime
 
@@ -33,13 +34,13 @@ class DocumentReopening(Reopening):
     def search_and_remove(self, unit: Unit) -> bool:
         """Remove the moved versions of a time range's waiting documents. Return True if there were none.
 
-        A moved version may be in another time range, if the document's time has changed. It stays if the hot document
-        lacks some of its fields, until that conflict is resolved.
+        A moved version may be in another time range, if the document's time has changed. It stays while the two
+        versions are in conflict.
         """
         has_none = True
         for keys in batched(locations.waiting_documents(self.stores, self.dataset).read_ids(unit), KEYS_PER_PASS):
             # With `late: replace`, a finder would not search at all.
-            finder = ConflictFinder(self.stores, replace(self.dataset, late="complete"), required=unit)
+            finder = ConflictFinder(self.stores, replace(self.dataset, late="accept"), required=unit)
             records = {record.unit: record for record in finder.records}
             busy_units = self._list_busy_units()
             conflicts = ConflictFinder(self.stores, self.dataset)
@@ -49,10 +50,14 @@ class DocumentReopening(Reopening):
                 if pair.unit and pair.unit.begin not in busy_units and not conflicts.is_open(pair):
                     keys_by_unit[pair.unit].add(pair.key)
             for moved_unit, moved_keys in keys_by_unit.items():
-                with self.changing(moved_unit):
-                    self.require_at_rest(self.dataset, moved_unit)
-                    self.remove(self.dataset, records[moved_unit], moved_keys, _DocumentRemoval())
+                self.remove_versions(records[moved_unit], moved_keys)
         return has_none
+
+    def remove_versions(self, record: UnitRecord, keys: Set[bytes]) -> None:
+        """Remove documents from a moved time range, given that the hot tier has had their successors since `record`."""
+        with self.changing(record.unit):
+            self.require_at_rest(self.dataset, record.unit)
+            self.remove(self.dataset, record, keys, _DocumentRemoval())
 
     def _list_busy_units(self) -> set[datetime]:
         """Return the starts of the time ranges whose last move has yet to remove its documents from their source.

@@ -30,7 +30,7 @@ from tiering.model import Dataset, State, Unit
 from tiering.model.trash_name import GIVE_BACK
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import ReopenDetails
-from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, MoveRecord, UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
@@ -44,6 +44,7 @@ class MoveUnderWay(errors.LeaseHeld):
 class RemovalEffects(RewriteEffects):
     """The base class of the steps that rewrite a moved time range without the old versions of reopened rows."""
 
+    kind = MoveKind.REOPEN
     operation = OPERATION
     action = "reopen"
     noun = "a reopened row"
@@ -51,7 +52,7 @@ class RemovalEffects(RewriteEffects):
     def record_start(
         self, context: MoveContext, connection: Connection, request: CorrectionRequest, target: UnitSelection
     ) -> MoveRecord:
-        """Record the kind of correction, and write the audit trail."""
+        """Record the number of rows, and write the audit trail."""
         context.audit(connection, self.action, rows=len(target.keys))
         return context.advance(connection, context.record.state, details=request.details)
 

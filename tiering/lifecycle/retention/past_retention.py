@@ -10,6 +10,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.plan.past_retention import PastRetention, count_past_retention, units_past_retention
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.survey import survey_dataset, surveyor_of
 from tiering.model import Dataset, Residence
 from tiering.policy.classes import deployment_name
@@ -50,7 +51,7 @@ def past_retention_of(
     arriving_rows: Mapping[datetime, int] | None = None,
 ) -> PastRetention | None:
     """Summarize a dataset's rows that are past their retention period, or return None if there are none."""
-    units = units_past_retention(dataset, residences, newest_row_at, now, arriving_rows or {})
+    units = units_past_retention(with_age_rule(stores, dataset), residences, newest_row_at, now, arriving_rows or {})
     if not units:
         return None
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:

@@ -40,7 +40,8 @@ from tiering.stores.opening import Stores
 def record_retention(stores: Stores, dataset: Dataset) -> None:
     """Record the dataset's retention, so that a later expiry can tell that it was shortened."""
     with stores.warm.transaction("record the retention of", dataset.name) as connection:
-        _refresh_retention(connection, dataset, server_time(connection))
+        if retentions.read_retention(connection, dataset.name) != RecordedRetention(dataset.policy.retention):
+            _refresh_retention(connection, dataset, server_time(connection))
 
 
 def _refresh_retention(connection: Connection, dataset: Dataset, server_now: datetime) -> RecordedRetention:

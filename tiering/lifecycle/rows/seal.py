@@ -76,12 +76,13 @@ def seal_rows(
                 partitions.block_writes(connection, table)
                 on_fenced(context, connection, table)
             size = partitions.size_bytes(connection, table)
+            child_rows = _count_waiting_children(context, connection)
 
     # With `move_when`, rows that are linked to a waiting row wait with it, which is normal.
     if linked_rows.tied and not context.dataset.move_when:
         _report_tied_rows(context, linked_rows, is_whole_unit=is_empty and is_complete)
     if not is_empty:
-        details = DirectExportDetails(is_batched=True)
+        details = DirectExportDetails(is_batched=True, child_rows=child_rows)
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size, details=details)
     if not is_complete:
         cause = (
@@ -99,6 +100,17 @@ def seal_rows(
         mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
         context.audit(connection, "cancel", transition=context.record.transition, reason="no rows were left")
     return context.stores.ledger.read_move(context.record.move_id)
+
+
+def _count_waiting_children(context: MoveContext, connection: Connection) -> dict[str, int]:
+    """Count the child rows that have left their tables. If they are lost before they move, `reconcile` reports that."""
+    counts = {}
+    for child in () if context.dataset.parent else context.dataset.family[1:]:
+        holding_table = identifier(partitions.late_partition(connection, child))
+        where = times.unit_condition(context.unit, child)
+        count_query = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(holding_table, where)
+        counts[child.name] = fetch_value(connection, count_query)
+    return counts
 
 
 def _report_tied_rows(context: MoveContext, rows: links.LinkedRows, *, is_whole_unit: bool) -> None:

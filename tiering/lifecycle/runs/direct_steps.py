@@ -66,7 +66,11 @@ def prepare_dataset(
             estimate = table_search.read_estimate(stores, connection, dataset)
         if estimate:
             table_search.search_if_due(stores, estimate, read_grid(stores, dataset), now, is_forced=forces_search)
-    warnings = [lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)]
+    warnings = []
+    if dataset.hot == "mongodb":
+        from tiering.lifecycle.resolve import check_if_due  # imports MongoDB's driver
+
+        warnings.append(check_if_due(stores, dataset, now, owner, is_forced=checks_conflicts))
     root = lifecycle.require_dataset(stores, dataset.root.name)
     if root.move_when and name == root.family[-1].name:  # the whole family is prepared by now
         from tiering.lifecycle.reopen.api import remove_reopened_versions  # imports Arrow

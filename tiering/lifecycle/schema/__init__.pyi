@@ -3,6 +3,7 @@ from .columns import column_aligner as column_aligner
 from .columns import initial_defaults as initial_defaults
 from .columns import read_layout as read_layout
 from .columns import record_layout as record_layout
+from .columns import recorded_fingerprint as recorded_fingerprint
 from .columns import warm_columns as warm_columns
 from .creation import create_buckets as create_buckets
 from .creation import has_file_datasets as has_file_datasets
@@ -12,6 +13,7 @@ from .creation import require_sources as require_sources
 from .default_rows import default_row as default_row
 from .default_rows import exact_defaults as exact_defaults
 from .defaults import UNKNOWN_REMEDY as UNKNOWN_REMEDY
+from .defaults import describe_filling as describe_filling
 from .defaults import describe_unknown_default as describe_unknown_default
 from .dropped_tables import DROPPED_TABLE_GUIDE as DROPPED_TABLE_GUIDE
 from .dropped_tables import describe_drop as describe_drop
@@ -27,6 +29,12 @@ from .live_policies import find_refused_policies as find_refused_policies
 from .live_policies import require_applicable_policies as require_applicable_policies
 from .live_view import describe_omitted_rows as describe_omitted_rows
 from .live_view import is_view_current as is_view_current
+from .stale_rows import PlannedRead as PlannedRead
+from .stale_rows import list_stale_values as list_stale_values
+from .stale_rows import read_present_state as read_present_state
+from .stale_rows import refuse_stale_rows as refuse_stale_rows
+from .stale_rows import require_in_step as require_in_step
+from .stale_rows import require_no_new_migration as require_no_new_migration
 from .subjects import ParentLink as ParentLink
 from .subjects import SubjectEffect as SubjectEffect
 from .subjects import SubjectSurvey as SubjectSurvey
@@ -40,7 +48,6 @@ from .table_layout import table_layout_of as table_layout_of
 from .value_changes import describe_changes as describe_changes
 from .value_changes import describe_unfinished as describe_unfinished
 from .value_changes import inspect_table as inspect_table
-from .value_changes import is_altered as is_altered
 from .value_changes import list_return_obstacles as list_return_obstacles
 from .value_changes import read_change_state as read_change_state
 from .value_changes import record_changes as record_changes

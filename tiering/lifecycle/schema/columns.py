@@ -42,6 +42,7 @@ from tiering.stores.ledger.columns import (
     tagged_columns,
     without_timeline,
 )
+from tiering.stores.ledger.table_evidence import read_state
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -253,7 +254,23 @@ def _trace_lineage(
         unproven_ids=unproven_ids,
         identifying=_identifying_names(dataset),
     )
-    return replace(lineage, columns=resolve_initial_defaults(stores, dataset, lineage.columns, lake_columns))
+    columns = resolve_initial_defaults(stores, dataset, lineage.columns, lake_columns)
+    return replace(lineage, columns=_without_dropped_types(stores, dataset, columns))
+
+
+def _without_dropped_types(stores: Stores, dataset: Dataset, columns: Sequence[LakeColumn]) -> tuple[LakeColumn, ...]:
+    """Make each discarded column a text column, if the application has dropped its type."""
+    if all(column.is_live for column in columns):
+        return tuple(columns)
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        lost_types = find_missing_types(connection, [column.pg_type for column in columns if not column.is_live])
+    if not lost_types:
+        return tuple(columns)
+    with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
+        discarded_ids = read_state(connection, dataset.name)[1].discarded
+    return tuple(
+        replace(c, pg_type="text") if c.field_id in discarded_ids and c.pg_type in lost_types else c for c in columns
+    )
 
 
 def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence[LakeColumn]) -> set[int]:

@@ -8,11 +8,8 @@ The value comes from `pg_attribute.attmissingval`, which is what the existing ro
 column is added, its default is dropped, and the table is rewritten, all before Tiering next looks at the table. The
 column then appears to have had no default.
 
-Rejected alternatives:
-
-- Iceberg's `initial-default` needs format version 3, which not every engine reads. Iceberg's Java library rejects it in
-  a new schema of a version 2 table (https://github.com/apache/iceberg/pull/11434).
-- If unknown values were an error, adding a serial column would break every `SELECT *` over moved rows.
+Iceberg's `initial-default` is not used, because it needs format version 3. Iceberg's Java library rejects it in
+a new schema of a version 2 table (https://github.com/apache/iceberg/pull/11434).
 """
 
 from __future__ import annotations
@@ -77,9 +74,9 @@ def resolve_initial_defaults(
 
 
 def describe_unknown_default(dataset: str, column: Column) -> str:
-    """Return a warning that a column may be NULL in rows that were moved before the column was added."""
+    """Say that a column's value is unknown in rows that were moved before the column was added."""
     assert column.unknown_until is not None
     return (
-        f"column {column.name} of {dataset} may be NULL in rows before {format_time(column.unknown_until)}, "
+        f"column {column.name} of {dataset} has unknown values in rows before {format_time(column.unknown_until)}, "
         "because those rows had already been moved when the column was added and filled"
     )

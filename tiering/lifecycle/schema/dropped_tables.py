@@ -94,7 +94,7 @@ def find_lost_columns(hot: Connection, dataset: Dataset, field_ids: Collection[i
 def describe_drop(dataset: Dataset) -> tuple[str, str]:
     """Return the error message and the advice for a dataset whose table was dropped."""
     names = ", ".join(member.name for member in dataset.family)
-    cause = f"{dataset.hot_table} was dropped, so queries of {names} find only the rows that had moved"
+    cause = f"{dataset.hot_table} was dropped, so only the moved rows of {names} are left"
     return (
         cause,
         (

@@ -1,8 +1,8 @@
 """Install and maintain the triggers that check SQL writes to time ranges that were already moved.
 
 The triggers are in sql/late_writes.sql, and stores/postgres/late_guard.py keeps their list of moved ranges. A move
-normally adds its own range to that list. This module adds ranges that an older release moved, or that `tiering
-reconcile` found. See docs/runbooks/late-rows.md.
+normally adds its own range to that list. This module adds ranges that a restored hot database lacks, or that
+`tiering reconcile` found. See docs/runbooks/late-rows.md.
 """
 
 from __future__ import annotations

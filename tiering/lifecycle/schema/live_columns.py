@@ -12,13 +12,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.live_policies import hot_regclass
 from tiering.model import ColdRows, Column, Dataset
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.model.migration import LOST, MigrationState
-from tiering.stores.postgres import history_views
-from tiering.stores.postgres.connection import fetch_value
+from tiering.stores.postgres import history_views, partitions
+from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.views import find_columns_parsed_by, read_base_types
 
@@ -47,6 +45,17 @@ def unaltered_condition(connection: Connection, dataset: Dataset, columns: Seque
     return sql.SQL("CASE WHEN {} THEN true ELSE {} END").format(sql.SQL(" AND ").join(tests), refusal)
 
 
+def planning_check(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> sql.Composable:
+    """Return a SQL expression that fails while a query is planned, if a column of the hot table is gone or retyped."""
+    table = partitions.regclass(dataset.hot_table)
+    statement = """SELECT array_agg(attname::text ORDER BY attnum), array_agg(typname::text ORDER BY attnum)
+                   FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+                   WHERE attrelid = to_regclass(%s) AND attname = ANY(%s)"""
+    [(names, type_names)] = fetch(connection, statement, (table, [column.name for column in columns]))
+    call = sql.SQL("live.check_table({}, {}, {}::name[], {}::name[])")
+    return call.format(*map(sql.Literal, (dataset.name, table, names, type_names)))
+
+
 def _has_columns(connection: Connection, dataset: Dataset, names: list[str]) -> sql.Composable:
     attnums = [attnum for attnum, name, _, _ in hot_columns(connection, dataset) if name in names]
     call = sql.SQL("live.digest_columns({}, {}::name[], {})").format(
@@ -56,24 +65,6 @@ def _has_columns(connection: Connection, dataset: Dataset, names: list[str]) -> 
     if fetch_value(connection, "SELECT to_regproc('live.digest_columns') IS NOT NULL"):  # `doctor` before an upgrade
         digest = fetch_value(connection, sql.SQL("SELECT {}").format(call))
     return sql.SQL("{} = {}").format(call, sql.Literal(digest))
-
-
-def converted_condition(dataset: Dataset, columns: Sequence[Column], state: MigrationState) -> sql.Composable:
-    """Return a SQL condition that fails the query while the moved rows cannot be read correctly.
-
-    That happens after a migration of the hot table. The moved rows may be only partly converted by `tiering convert`,
-    may have lost a column's values, or may have outdated keys that lookups would miss.
-    """
-    key_ids = {column.field_id for column in columns if column.name in dataset.key}
-    if not state.conversion.is_finished:
-        return _refusal(*value_changes.describe_unfinished(dataset))
-    if any(change.cause == LOST for change in state.changes):
-        return _refusal(f"a column of {dataset.name} {LOST}", "To see how to fix this, run `tiering doctor`.")
-    if dataset.cold_rows is ColdRows.READ and any(change.field_id in key_ids for change in state.changes):
-        return _refusal(
-            f"the keys of {dataset.hot_table} have changed", "To see how to fix this, run `tiering doctor`."
-        )
-    return sql.SQL("true")
 
 
 def array_nulls_condition(connection: Connection, columns: Sequence[Column]) -> sql.Composable:

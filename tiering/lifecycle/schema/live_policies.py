@@ -69,25 +69,28 @@ def column_definitions(columns: Sequence[Column]) -> sql.Composed:
     return sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns)
 
 
-def hot_rows_query(helpers: ViewFunctions, columns: Sequence[Column], *, as_reader: bool) -> sql.Composable:
+def hot_rows_query(
+    helpers: ViewFunctions, columns: Sequence[Column], *, as_reader: bool, check: sql.Composable | None = None
+) -> sql.Composable:
     """Return the SELECT with which a view reads the hot table. With `as_reader`, it goes through an inlinable SQL
     function.
 
     That function runs with the reader's privileges, which is necessary if row-level security restricts the view's
     owner. It also creates no dependency on the table, so the application can still drop columns or change their types.
+    The function ignores its argument, `check`, which the planner evaluates before it parses the function's body.
     """
     select_list = column_list([column.name for column in columns])
     select = sql.SQL("SELECT {} FROM {}").format(select_list, hot_relation(helpers.connection, helpers.dataset))
     if not as_reader:
         return select
     body = sql.Literal(select.as_string(helpers.connection))
-    definition = sql.SQL("() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
+    definition = sql.SQL("(boolean) RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
     function = helpers.add(definition.format(column_definitions(columns), body))
     if helpers.dataset.table:
-        return sql.SQL("SELECT * FROM {}()").format(function)
+        return sql.SQL("SELECT * FROM {}({})").format(function, check or sql.SQL("true"))
     # The unused column makes a reader lock the hot table first, as a move does, or they could deadlock. The move of an
     # owner's table gives way instead (`lock_briefly`).
-    template = 'SELECT {} FROM (SELECT *, EXISTS (SELECT FROM {}) AS "tiering lock" FROM {}()) hot'
+    template = 'SELECT {} FROM (SELECT *, EXISTS (SELECT FROM {}) AS "tiering lock" FROM {}(true)) hot'
     return sql.SQL(template).format(select_list, identifier(helpers.dataset.hot_table), function)
 
 

@@ -25,9 +25,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.schema import late_keys, live_columns, value_changes
+from tiering.lifecycle.schema import late_keys, live_columns, live_staleness
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.lifecycle.schema.live_policies import (
     POLICY_REMEDY,
     ViewFunctions,
@@ -50,13 +49,13 @@ from tiering.stores.postgres.enum_columns import END_HINT
 from tiering.stores.postgres.lake_server import create_token_table, ensure_server, ensure_token
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
 from tiering.stores.postgres.rows.children import columns_equal
-from tiering.stores.postgres.times import bound_literal
 from tiering.stores.postgres.views import (
     become_role,
     create_marker,
     disable_view,
     drop_marker,
     marker_table,
+    read_collated_columns,
     read_collations,
     read_owner,
     replace_view,
@@ -98,7 +97,7 @@ def create_view(
         log.warning("The view of %s was not updated: %s", dataset.name, "; ".join(layout.problems))
         return
     _create_functions(connection)
-    view = _define_view(stores, connection, dataset, layout.live, in_warm)
+    view = _define_view(stores, connection, dataset, layout, in_warm)
     for cause in view.refusals:
         log.warning("the views of %s refuse some roles: %s. %s", dataset.name, cause, POLICY_REMEDY)
     if dataset.cold_rows is ColdRows.READ:
@@ -139,7 +138,7 @@ def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, vie
     execute(connection, "SET LOCAL check_function_bodies = off")
     view.helpers.create()
     replace_view(connection, name, view.rows, is_barrier=view.is_barrier)
-    _replace_function(connection, f"{name}_within", view.rows_within, columns)
+    _replace_function(connection, dataset, view.rows_within, columns)
     execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(view.comment))
     if view.history_rows is not None:
         history_views.create_view(connection, dataset, view.history_rows, is_barrier=view.is_barrier)
@@ -170,13 +169,13 @@ def close_views(connection: Connection, dataset: Dataset) -> None:
     """
     cause = f"cannot be read, because {dataset.hot_table} was dropped or replaced"
     _disable_views(connection, dataset, cause, "Run `tiering doctor`.", keeps_types=True)
-    execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"live.{dataset.name}_within")
+    _drop_function(connection, dataset)
 
 
 def suspend_view(connection: Connection, dataset: Dataset) -> None:
     """Make a dataset's views raise an error during a migration, and remove their dependencies on tables and types."""
     _disable_views(connection, dataset, "cannot be read during a migration", END_HINT, keeps_types=False)
-    execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"live.{dataset.name}_within")
+    _drop_function(connection, dataset)
     ViewFunctions(connection, dataset).drop_outdated()
 
 
@@ -198,7 +197,7 @@ def is_view_current(
     stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
 ) -> bool:
     """Return whether the view `live.<dataset>` is up to date, without changing it."""
-    return _is_installed(connection, dataset, _define_view(stores, connection, dataset, layout.live, in_warm))
+    return _is_installed(connection, dataset, _define_view(stores, connection, dataset, layout, in_warm))
 
 
 def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
@@ -214,11 +213,14 @@ def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
 
 
 def _define_view(
-    stores: Stores, connection: Connection, dataset: Dataset, hot_columns: Sequence[Column], in_warm: bool
+    stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, in_warm: bool
 ) -> _ViewDefinition:
     has_hot = stores.is_one_database or not in_warm
     helpers = ViewFunctions(connection, dataset)
-    is_current = _current_condition(stores, connection, dataset, hot_columns, has_hot)
+    hot_columns = layout.live
+    staleness = live_staleness.read_checks(stores, connection, dataset, layout, in_warm=in_warm)
+    is_current = _current_condition(connection, dataset, hot_columns, staleness)
+    is_plannable = live_columns.planning_check(connection, dataset, hot_columns) if has_hot and dataset.table else None
     columns = live_columns.without_domains(connection, dataset, hot_columns)
     casts = {column.name: sql.SQL(f"::{column.pg_type}") for column in columns if column not in hot_columns}
     # The tables of moved rows keep the collations with which they were created.
@@ -234,23 +236,30 @@ def _define_view(
 
     def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composable:
         parts = stores.warm_tables.all_rows_selects(dataset, columns, within=within) if in_warm else []
+        parts = [staleness.check_rows(part) for part in parts]
         if has_hot:
             as_reader = as_reader or security.binds_owner or bool(dataset.table)
             hot_rows = hot_rows_query(helpers, columns, as_reader=as_reader)
             parts = _add_hot_rows(helpers, security, columns, hot_rows, parts, has_ledger=in_warm)
+            if is_plannable:  # only in the first part, which the planner reaches first
+                parts[0] = hot_rows_query(helpers, columns, as_reader=True, check=is_plannable)
         parts = [live_columns.apply_clauses(part, columns, casts) for part in parts]
+        # It applies to the whole union, because the planner passes no join key into a part that has its own WHERE.
+        is_finished = staleness.unfinished_condition()
         # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
         if dataset.cold_rows is ColdRows.READ and not within:
             replaced_keys = late_keys.replaced_cold_keys(helpers, security, columns)
-            parts = [slices.add_cold_rows(connection, dataset, columns, parts, replaced_keys)]
-        elif dataset.cold_rows is not ColdRows.OMIT:
+            rows = slices.add_cold_rows(connection, dataset, columns, parts, is_finished, replaced_keys)
+            return live_columns.apply_clauses(rows, columns, collations)
+        if dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0
             parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))
-        return live_columns.apply_clauses(sql.SQL(" UNION ALL ").join(parts), columns, collations)
+        rows = sql.SQL("SELECT * FROM ({}) parts WHERE {}").format(sql.SQL(" UNION ALL ").join(parts), is_finished)
+        return live_columns.apply_clauses(rows, columns, collations)
 
     def build_select(union: sql.Composable, selected: Sequence[Column], *tests: sql.Composable) -> sql.Composed:
         return sql.SQL(_CHECKED_SELECT).format(
-            values=sql.SQL(", ").join(_select_with_warning(dataset, column) for column in selected),
+            values=sql.SQL(", ").join(map(staleness.select_column, selected)),
             union=union,
             checks=sql.SQL(" AND ").join([*tests, *checks]),
             table=sql.Identifier(dataset.hot_table.partition(".")[2]),
@@ -278,16 +287,17 @@ def _define_view(
 
 
 def _current_condition(
-    stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], has_hot: bool
+    connection: Connection, dataset: Dataset, columns: Sequence[Column], staleness: live_staleness.StalenessChecks
 ) -> sql.Composable:
     """Return a SQL condition that fails a query on a view if the snapshot or the view is outdated, or a setting is
     wrong.
     """
+    has_hot = staleness.has_hot
     return sql.SQL("(live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {} AND {}").format(
         hot_regclass(dataset) if has_hot else sql.NULL,
         sql.Literal(dataset.name),
         live_columns.unaltered_condition(connection, dataset, columns) if has_hot else sql.SQL("true"),
-        live_columns.converted_condition(dataset, columns, value_changes.read_change_state(stores, dataset)),
+        staleness.view_condition(),
         live_columns.array_nulls_condition(connection, columns),
     )
 
@@ -344,20 +354,6 @@ def _add_hot_rows(
         parts.append(exclude_replaced(select_all(table, columns)))
         tests.append(is_absent_from(identifier(table)))
     return [*parts, *map(exclude_replaced, warm_selects)]
-
-
-def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
-    """Return the SELECT expression for a column of the `live` view.
-
-    If the column's value is unknown in rows that were moved earlier, reading such a NULL issues one warning.
-    """
-    name = sql.Identifier(column.name)
-    if column.unknown_until is None:
-        return name
-    until = bound_literal(dataset, column.unknown_until)
-    texts = (describe_unknown_default(dataset.name, column), UNKNOWN_REMEDY)
-    select = "CASE WHEN {0} IS NULL AND {1} < {2} AND (SELECT live.warn({3}, {4})) THEN {0} ELSE {0} END AS {0}"
-    return sql.SQL(select).format(name, sql.Identifier(dataset.time_column), until, *map(sql.Literal, texts))
 
 
 def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: bool, within: bool) -> sql.Composed:
@@ -418,12 +414,23 @@ def _create_functions(connection: Connection) -> None:
         execute(connection, "COMMENT ON FUNCTION live.check_policies IS %s", (digest,))
 
 
-def _replace_function(connection: Connection, name: str, rows: sql.Composable, columns: Sequence[Column]) -> None:
-    """Create a SQL function of two timestamps that the planner inlines, as it does a view.
+def _drop_function(connection: Connection, dataset: Dataset) -> None:
+    execute_format(connection, "DROP FUNCTION IF EXISTS {0}; DROP TYPE IF EXISTS {0}", f"live.{dataset.name}_within")
+
+
+def _replace_function(
+    connection: Connection, dataset: Dataset, rows: sql.Composable, columns: Sequence[Column]
+) -> None:
+    """Create the function `live.<dataset>_within`, which the planner inlines, as it does a view.
 
     The body is a string, so the catalog records no dependencies and the function never blocks an ALTER TABLE.
     """
-    parameters = sql.SQL("{}(timestamptz, timestamptz)").format(identifier(name))
-    execute_format(connection, "DROP FUNCTION IF EXISTS {}", parameters)
-    create = sql.SQL("CREATE FUNCTION {} RETURNS TABLE ({}) LANGUAGE sql STABLE ROWS 100000 AS {}")
-    execute(connection, create.format(parameters, column_definitions(columns), sql.Literal(rows.as_string(connection))))
+    name = identifier(f"live.{dataset.name}_within")
+    _drop_function(connection, dataset)
+    result = sql.SQL("TABLE ({})").format(column_definitions(columns))
+    # RETURNS TABLE cannot declare a collation. The view's own row type can, but the view could then not be dropped.
+    if attributes := read_collated_columns(connection, f"live.{dataset.name}"):
+        execute(connection, sql.SQL("CREATE TYPE {} AS ({})").format(name, attributes))
+        result = sql.SQL("SETOF {}").format(name)
+    create = sql.SQL("CREATE FUNCTION {}(timestamptz, timestamptz) RETURNS {} LANGUAGE sql STABLE ROWS 100000 AS {}")
+    execute(connection, create.format(name, result, sql.Literal(rows.as_string(connection))))

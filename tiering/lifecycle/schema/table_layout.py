@@ -247,7 +247,7 @@ class OrdinaryRows(TableLayout):
         return [*super().take_inventory(connection), *_decompressed_chunks(connection, self.dataset)]
 
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
-        """Do nothing, because Tiering creates no triggers on an application's unpartitioned table."""
+        """Do nothing, because Tiering creates no row triggers on an application's unpartitioned table."""
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
         """Do nothing, because an unpartitioned table has no triggers that need to know which time ranges were moved."""

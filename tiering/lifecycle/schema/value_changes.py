@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.plan.value_changes import (
     BULK_ROWS_MIN,
+    Successors,
     TableComparison,
     find_predecessor,
     find_text_change,
@@ -24,9 +25,19 @@ from tiering.lifecycle.plan.value_changes import (
 )
 from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
 from tiering.lifecycle.schema.dropped_tables import find_lost_columns
+from tiering.lifecycle.schema.guards import guard_truncation
 from tiering.model import Column, Dataset, State, Tier
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.model.migration import LOST, REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
+from tiering.model.migration import (
+    LOST,
+    REKEYED,
+    REPLACED,
+    ChangeKind,
+    MigrationState,
+    SampledRow,
+    TableFacts,
+    ValueChange,
+)
 from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.stores.ledger import table_evidence as ledger
 from tiering.stores.ledger.columns import identify_columns, relabel_initial_default, table_identity, without_timeline
@@ -51,6 +62,10 @@ class TableEvidence:
     version: int
     state: MigrationState
     sample: list[SampledRow]
+    recorded_state: MigrationState
+    """The state that the ledger has, from which `state` was derived."""
+    is_blind: bool = False
+    """Whether the role may not read the sample, so that every rewritten column counts as changed."""
 
 
 def read_change_state(stores: Stores, dataset: Dataset) -> MigrationState:
@@ -67,6 +82,21 @@ def is_altered(stores: Stores, dataset: Dataset, state: MigrationState) -> bool:
         return table_facts.read_signature(connection, dataset) != state.facts.signature
 
 
+def is_sample_rewritten(stores: Stores, dataset: Dataset, lock_timeout_ms: int | None = None) -> bool:
+    """Return whether so many of the sampled rows have been written that an UPDATE may have been a migration.
+
+    This fetches at most 100 rows by their addresses.
+    """
+    if not dataset.table:
+        return False
+    with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
+        sample = ledger.read_sample(connection, dataset.name) or []
+    if len(sample) < BULK_ROWS_MIN:
+        return False
+    with stores.hot.transaction("sample", dataset.name, read_only=True, lock_timeout_ms=lock_timeout_ms) as connection:
+        return table_facts.count_written_rows(connection, dataset, sample) >= BULK_ROWS_MIN
+
+
 def inspect_table(
     stores: Stores, dataset: Dataset, layout: ColumnLayout, lock_timeout_ms: int | None = None
 ) -> TableEvidence:
@@ -77,10 +107,13 @@ def inspect_table(
     """
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
         version, state = ledger.read_state(connection, dataset.name)
+        recorded_state = state
         sample = ledger.read_sample(connection, dataset.name) if version else []
         has_policy_columns = {c.name for c in layout.live}.issuperset(dataset.key)
-        if sample is None or layout.is_dropped or not state.conversion.is_finished or not has_policy_columns:
-            return TableEvidence(version, state, sample or [])
+        is_blind = sample is None
+        sample = sample or []
+        if layout.is_dropped or not state.conversion.is_finished or not has_policy_columns:
+            return TableEvidence(version, state, sample, recorded_state)
         horizon = ledger.read_horizon(connection, dataset.root.name)
         tiers = ledger.list_stored_tiers(connection, dataset.name)
 
@@ -97,9 +130,9 @@ def inspect_table(
                 RUN_AGAIN_HINT,
             )
         identity = without_timeline(identity)
-        if state.lost or state.facts.identity not in ("", identity):
-            state = _with_lost_columns(connection, dataset, state)
         facts = table_facts.read_facts(connection, dataset, identity, layout.stored)
+        if state.lost or state.facts.identity not in ("", identity) or state.facts.signature != facts.signature:
+            state = _with_lost_columns(stores, connection, dataset, layout, state)
         sealed_identity = without_timeline(table_identity(connection, partitions.sealed_parent(dataset.name)))
         facts = replace(facts, sealed_identity=sealed_identity)
         columns = [column for column in layout.live if column.field_id in facts.columns]
@@ -110,7 +143,7 @@ def inspect_table(
 
         new_sample = []
         pairs = []
-        if not sampler.is_allowed():
+        if is_blind or not sampler.is_allowed():
             sample = []
         elif horizon or has_moved_rows:
             # Every run comes here. Unless it was altered, a large table keeps its sample, and is not searched for
@@ -128,9 +161,11 @@ def inspect_table(
         if not has_moved_rows:
             discarded = frozenset(column.field_id for column in layout.retired)
             state = replace(state, facts=facts, horizon=horizon, changes=(), discarded=discarded)
-            return TableEvidence(version, state, new_sample)
+            return TableEvidence(version, state, new_sample, recorded_state)
 
         new_columns = [column for column in columns if sample and column.field_id not in state.facts.columns]
+        watches_updates = bool(dataset.table) and spans_days(dataset.root, sample)
+        are_rows_gone = watches_updates and uses_time and not was_retyped and len(pairs) <= len(sample) / 10
         comparison = TableComparison(
             state,
             facts,
@@ -140,17 +175,46 @@ def inspect_table(
             sample_size=len(sample),
             pairs=pairs,
             default_hashes={c.field_id: table_facts.hash_initial_default(connection, c) for c in new_columns},
-            watches_updates=bool(dataset.table) and spans_days(dataset.root, sample),
+            watches_updates=watches_updates,
             referring_columns=table_facts.read_referring_columns(connection, dataset),
+            is_blind=is_blind,
+            successors=_read_successors(sampler, state, facts, sample) if are_rows_gone else None,
         )
     state = _next_state(stores, dataset, comparison, has_lake_files=Tier.COLD in tiers)
-    return TableEvidence(version, replace(state, horizon=horizon), new_sample)
+    return TableEvidence(version, replace(state, horizon=horizon), new_sample, recorded_state, is_blind)
 
 
-def _with_lost_columns(hot: Connection, dataset: Dataset, state: MigrationState) -> MigrationState:
-    lost_ids = state.lost | find_lost_columns(hot, dataset, state.facts.columns)
+def _read_successors(
+    sampler: table_facts.RowSampler, state: MigrationState, facts: TableFacts, sample: Sequence[SampledRow]
+) -> Successors | None:
+    """Sample a table whose sampled rows are gone. Return None if that can be no evidence of a migration."""
+    dataset = sampler.dataset
+    key_ids = {column.field_id for column in sampler.columns if column.name in dataset.key}
+    if len(sample) < BULK_ROWS_MIN or key_ids & state.ignored:
+        return None
+    # After a rewrite or a replacement, missing rows have other explanations.
+    if (facts.file_number, facts.identity) != (state.facts.file_number, state.facts.identity):
+        return None
+    # New times can be before the horizon.
+    return Successors(dataset.root, sample, sampler.draw(None))
+
+
+def _with_lost_columns(
+    stores: Stores, hot: Connection, dataset: Dataset, layout: ColumnLayout, state: MigrationState
+) -> MigrationState:
+    """Add a change for each of the table's columns whose moved values were dropped together with their type."""
+    field_ids = [column.field_id for column in layout.live if column.field_id in state.facts.columns]
+    lost_ids = state.lost | _find_lost_columns(stores, hot, dataset, field_ids)
     changes = [ValueChange(ChangeKind.VALUES, field_id, LOST) for field_id in sorted(lost_ids)]
     return replace(state, changes=(*state.changes, *changes), lost=frozenset())
+
+
+def _find_lost_columns(stores: Stores, hot: Connection, dataset: Dataset, field_ids: Collection[int]) -> set[int]:
+    lost_ids = find_lost_columns(hot, dataset, field_ids)
+    if not stores.is_one_database:
+        with stores.warm.transaction("inspect", dataset.name, read_only=True) as warm:
+            lost_ids |= find_lost_columns(warm, dataset, field_ids)
+    return lost_ids
 
 
 def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
@@ -160,7 +224,7 @@ def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
     """
     field_ids = read_change_state(stores, dataset).facts.columns
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        lost_ids = find_lost_columns(connection, dataset, field_ids)
+        lost_ids = _find_lost_columns(stores, connection, dataset, field_ids)
     # `put_state` is a compare-and-swap, which fails if another process has recorded a state meanwhile.
     while lost_ids:
         with stores.warm.transaction("record evidence of", dataset.name) as connection:
@@ -231,8 +295,8 @@ def record_changes(
     """Check a table for migrations, and save its current columns, the changes found, and a new sample of rows."""
     while True:
         layout = record_layout(stores, dataset)
-        old_state = read_change_state(stores, dataset)
         evidence = inspect_table(stores, dataset, layout, lock_timeout_ms)
+        old_state = evidence.recorded_state
         if not evidence.state.conversion.is_finished:
             return layout, evidence
         with stores.warm.transaction("record evidence of", dataset.name) as connection:
@@ -275,6 +339,8 @@ def require_converted(
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
         state = ledger.read_state(connection, dataset.name)[1]
         horizon = ledger.read_horizon(connection, dataset.root.name)
+    if horizon != state.horizon and not stores.is_one_database:
+        guard_truncation(stores, dataset)
     if horizon != state.horizon or is_altered(stores, dataset, state):
         state = record_changes(stores, dataset, LOCK_TIMEOUT_MS)[1].state
     if not state.conversion.is_finished:
@@ -349,7 +415,11 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
                     "Decide whether the moved rows of the former table belong to the new table. They do not if it is "
                     "for a new tenant, for example. Only if they do, run"
                 )
-            notes.append("To delete the moved rows too, give --discard-rows instead.")
+            if change.cause == REKEYED:
+                instruction = "If the moved rows are right as they are, run"
+                notes.append(_describe_update_after_untier(dataset))
+            else:
+                notes.append("To delete the moved rows too, give --discard-rows instead.")
             continue
         causes.append(f"column {column.name} of {dataset.name} {change.cause}")
         if change.kind is ChangeKind.TYPE and column.name in layout.identifying:
@@ -374,6 +444,14 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
     if any(change.cause == LOST for change in changes):
         return "; ".join(causes), remedy
     return f"{'; '.join(causes)}, but the rows that had moved are unchanged", remedy
+
+
+def _describe_update_after_untier(dataset: Dataset) -> str:
+    root = dataset.root.name
+    return (
+        f"If they need the change too, revert it in your table, and then run that command and `tiering untier {root}`. "
+        f"When every row is back, repeat the change, and run `tiering untier {root} --resume-tiering`."
+    )
 
 
 def list_return_obstacles(dataset: Dataset, layout: ColumnLayout, state: MigrationState) -> list[tuple[str, str]]:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
+from tiering.lifecycle.kinds import require_safe_plan
 from tiering.lifecycle.plan.in_place import Route
 from tiering.lifecycle.plan.space import (
     BudgetUse,
@@ -130,6 +131,7 @@ def require_disk_budget(stores: Stores, operation: str, record: UnitRecord, *, i
 
 
 def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
+    require_safe_plan(stores, plan)
     move_ids = stores.ledger.open_moves(plan, stores.policies)
     unusual_expiry.review_plan(stores, plan)
     return dict(zip(plan.moves, move_ids, strict=True))

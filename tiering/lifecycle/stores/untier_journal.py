@@ -22,10 +22,12 @@ from tiering.model import Unit
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_ids, documents_by_key
 from tiering.stores.bson.keys import id_key
+from tiering.stores.bson.text import format_id
 from tiering.stores.key_set import KeySet
 from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
 from tiering.stores.mongo.unfit_documents import IndexRefusal, find_refusal
 
@@ -39,7 +41,8 @@ class InsertJournal:
     """Puts moved documents back into the hot collection at most once each, even if `tiering untier` is run repeatedly.
 
     Each batch is committed in one transaction with its journal entry. A standalone server has no transactions, so a
-    crash there can repeat one batch. The journal stores hashes, because an `_id` may be personal data.
+    batch is announced there, and a person decides about one that a crash has interrupted. The journal stores hashes,
+    because an `_id` may be personal data.
 
     Attributes:
         conflicting_keys: The keys of the documents that were not inserted, because they conflict with a hot document.
@@ -61,16 +64,20 @@ class InsertJournal:
         self.refusals = Counter[IndexRefusal]()
         self.withheld_examples = list[bytes]()
         self._unit = unit
+        self._doubtful = set[bytes]()
         self._server = server
         self._target = server.database[collection]
         self._entries = server.database[COLLECTION]
         self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
+        self._move_journal = MoveJournal(server, collection, unit, 0)
+        self._move_journal.create()
         with map_errors("read", COLLECTION):
             self._entries.create_indexes([IndexModel("unit")], **majority_quorum(server.database))
             self._returned = KeySet(scratch)
             for entry in self._entries.find(self._of, batch_size=100):
                 self._returned.update(entry["ids"])
+                self._doubtful.update(entry.get("announced_ids", ()))
 
     def without_returned(self, batch: RawBatch) -> RawBatch:
         """Return the batch without the documents that an earlier run has already put back into the hot collection."""
@@ -145,11 +152,7 @@ class InsertJournal:
             if key in bodies and self._is_conflict(key, hot_version, bodies[key]):
                 self.conflicting_keys.add(key)
         if missing := {key: body for key, body in documents.items() if id_key(key) not in stored_keys}:
-            self._target.insert_many(
-                map(RawBSONDocument, missing.values()),
-                session=session,
-                bypass_document_validation=self._bypasses_validator,
-            )
+            self._insert(session, missing)
             expected = {id_key(key): body for key, body in missing.items()}
             # Without a transaction, the application may already have changed the documents, so they are not compared.
             if session.in_transaction and dict(self._find_by_ids(session, list(missing))) != expected:
@@ -163,8 +166,26 @@ class InsertJournal:
 
         # Documents that were already hot are recorded too, so that a repeated run does not insert one that the
         # application has deleted since. Conflicts are left out, to be examined again.
-        digests = [_id_digest(key) for key in documents if id_key(key) not in self.conflicting_keys]
-        self._entries.insert_one({**self._of, "ids": digests}, session=session)
+        keys = [key for key in documents if id_key(key) not in self.conflicting_keys]
+        self._move_journal.record_returned(session, keys)
+        self._entries.insert_one({**self._of, "ids": list(map(_id_digest, keys))}, session=session)
+
+    def _insert(self, session: ClientSession, documents: dict[bytes, bytes]) -> None:
+        if doubtful_keys := [key for key in documents if _id_digest(key) in self._doubtful]:
+            raise _doubt_error(self._unit, doubtful_keys)
+        announcement = {**self._of, "ids": [], "announced_ids": list(map(_id_digest, documents))}
+        if not session.in_transaction:
+            self._entries.insert_one(announcement)
+        try:
+            self._target.insert_many(
+                map(RawBSONDocument, documents.values()),
+                session=session,
+                bypass_document_validation=self._bypasses_validator,
+            )
+        except BulkWriteError:
+            if not session.in_transaction:  # a refused document is not in doubt
+                self._entries.delete_one({"_id": announcement["_id"]})
+            raise
 
     def _find_by_ids(self, session: ClientSession, keys: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield keys and hot documents, which may be far larger than the moved ones, reading 16 MiB at a time."""
@@ -172,6 +193,19 @@ class InsertJournal:
             with self._target.find_raw_batches(ids_filter(group), session=session) as cursor:
                 for data in iter_raw_batches(cursor):
                     yield from documents_by_key(RawBatch.from_bytes(data)).items()
+
+
+def _doubt_error(unit: Unit, keys: list[bytes]) -> errors.PermanentError:
+    cause = (
+        "an earlier untier was interrupted on a standalone server. Either it did not insert the documents with these "
+        f"_ids, or your application has deleted them since: {', '.join(map(format_id, keys))}"
+    )
+    command = f'db.{COLLECTION}.deleteMany({{unit: "{unit.name}", announced_ids: {{$exists: true}}}})'
+    hint = (
+        f"To bring them back, run `{command}` in mongosh, and repeat the untier. Then delete again those that your "
+        "application had deleted."
+    )
+    return errors.PermanentError("untier", unit.name, cause, hint)
 
 
 def has_entries(server: MongoDatabase, unit: Unit, history: int) -> bool:

@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 
 from tiering.errors import NotOwner, NotReconciled, ObjectLocked, TieringError, TransientError
-from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
@@ -84,7 +84,7 @@ def _sweep_stores(
     if dry_run:
         marks.warn_if_diverged(stores)
     else:
-        erased.synchronize_records(stores)
+        compliance_records.synchronize_records(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run, ended_ids)
     results: list[SweepResult] = []

@@ -13,9 +13,10 @@ from datetime import datetime
 from functools import cache, partial
 
 from tiering.errors import NotFound, TransientError
-from tiering.lifecycle.integrity.damage import check_object
+from tiering.lifecycle.integrity.damage import check_object, report_damage
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.readable import is_deep_archived
+from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Tier
 from tiering.stores.ledger.compacted import list_compacted
@@ -42,7 +43,7 @@ def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitReco
 
 def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     cold = [record for record in records if record.tier is Tier.COLD]
-    reasons = _find_missing_cold(run.stores, dataset, cold) if cold else {}
+    reasons = _find_missing_cold(run, dataset, cold) if cold else {}
     for record in cold:
         if record.unit.begin in reasons:
             continue
@@ -51,17 +52,18 @@ def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) 
     return reasons
 
 
-def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+def _find_missing_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     """Check that the Parquet files of these time ranges and the Iceberg metadata exist in every region. Return the
     problems.
 
     The Iceberg catalog replicates faster than S3 objects, so after a failover it can point to files that never arrived.
     """
+    stores = run.stores
     buckets: Mapping[str, Bucket] = {"": stores.objects, **stores.open_mirrors()}
 
     def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str | None:
         for region, bucket in buckets.items():
-            if problem := _object_problem(region, bucket, location, stores.key(location), size_bytes, sha256):
+            if problem := _object_problem(run, region, bucket, location, size_bytes, sha256):
                 return problem
         return None
 
@@ -108,12 +110,13 @@ def _build_table_check(
 
 
 def _object_problem(
-    region: str, bucket: Bucket, location: str, key: str, size_bytes: int | None, sha256: str
+    run: SweepRun, region: str, bucket: Bucket, location: str, size_bytes: int | None, sha256: str
 ) -> str | None:
     """Return what is wrong with an object in a bucket; None if it exists with this size and hash.
 
-    `region` is empty for the local region.
+    `region` is empty for the local region, whose damage is recorded.
     """
+    key = run.stores.key(location)
     missing_text = f"{location} is not in {region} yet" if region else f"{location} is missing"
     try:
         if size_bytes is None:
@@ -132,5 +135,9 @@ def _object_problem(
     is_equal = stat.size == size_bytes and (actual_hash == sha256 or not (actual_hash and sha256))
     if is_equal:
         return None
+    if not region and not run.dry_run:
+        report_damage(
+            run.stores, location, FindingCode.WRONG_HASH if stat.size == size_bytes else FindingCode.WRONG_SIZE
+        )
     in_region = f" in {region}" if region else ""
     return f"{location} has another size or hash{in_region} than Tiering recorded"

@@ -14,5 +14,6 @@ from .stage import Stage as Stage
 from .stored_rows import copy_rows as copy_rows
 from .stored_rows import find_stored_rows as find_stored_rows
 from .stored_rows import same_key as same_key
+from .stored_unit import ColdCopy as ColdCopy
 from .stored_unit import open_stored_unit as open_stored_unit
 from .undo import map_trashed_columns as map_trashed_columns

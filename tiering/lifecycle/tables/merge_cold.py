@@ -59,7 +59,7 @@ def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord
     field_id_max = context.record.lake_file.field_id_max or 0
     columns = tuple(column for column in context.stored_columns() if column.field_id <= field_id_max)
     if not columns or context.record.merge.written_columns != _describe_columns(context, columns):
-        # Another migration has come between the two steps, or an earlier release has made the copy.
+        # Another migration has come between the two steps.
         context = context.with_record(write_merged_file(context, old_copy))
         columns = context.stored_columns()
 

@@ -37,7 +37,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.late_rows import extract_late_rows, without_triggers
 from tiering.stores.postgres.locks import lock_briefly
-from tiering.stores.postgres.partition_rebuild import PartitionRebuild, upgrade_definition
+from tiering.stores.postgres.partition_rebuild import PartitionRebuild
 from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld
 from tiering.stores.postgres.rows.sift import sift_rows
@@ -83,7 +83,7 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     if partition:
         attempt = partial(_fill_partition, stores, dataset, unit, table, partition.name)
     else:
-        definition = details.definition or upgrade_definition(name, details.old_definition)
+        definition = details.definition or PartitionDefinition()
         attempt = partial(_attach_copy, stores, dataset, unit, table, name, definition)
     # Setting refused rows aside is slow and rarely needed, so it is tried only after a constraint violation.
     for sifts in (False, True):

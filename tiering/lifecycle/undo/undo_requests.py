@@ -19,6 +19,7 @@ from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
+from tiering.lifecycle.planning.age_rule import with_age_rule
 from tiering.lifecycle.planning.expiry_time import read_expiry_reference
 from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.lifecycle.schema.dropped_tables import is_dropped
@@ -99,6 +100,7 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
     residences, newest = survey_dataset(stores, dataset)
     held_begins = {residence.unit.begin for residence in residences if residence.hold}
     pins = read_active_pins(stores, dataset, now)
+    dataset = with_age_rule(stores, dataset)
     policy = _PlannerInputs(dataset, now, newest, pins, read_expiry_reference(stores, dataset, residences, newest, now))
     return [_describe_undo(stores, policy, plan, plan.present.unit.begin in held_begins) for plan in plans]
 

@@ -35,7 +35,6 @@ from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.compacted import list_compacted
-from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, UnitRecord, fingerprint_from_json
 from tiering.stores.ledger.survey import list_unit_moves
 from tiering.stores.ledger.units import append_audit, read_unit
@@ -43,6 +42,7 @@ from tiering.stores.ledger.versions import next_mark_number, read_versions
 from tiering.stores.objects.inventory import object_exists
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.upgrade.readers.released_history import describe_written_copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +119,8 @@ def return_unit(
     effects = kind.undo if dataset.has_rows else None
     if effects:
         effects.prepare(dataset, read_layout)
+    if not is_missing:
+        kind.prepare_return(stores, dataset, record.unit, now, actor)
 
     def attempt_undo() -> UndoResult | None:
         with stores.warm.transaction("undo", record.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -147,6 +149,7 @@ def return_unit(
             return _UnitUndo(context, connection, undo_plan).run(effects, moves, items, open_move_id, reason)
 
     result: UndoResult | None = retry_conflicts(attempt_undo)
+    kind.finish_return(stores, dataset)
     return result
 
 
@@ -181,10 +184,10 @@ def _trashed_object_record(
     """Build the metadata record for an old Parquet file that was kept for undo.
 
     Return None if the file is missing, or if its size or hash is wrong. The details come from the move that replaced
-    the file or, for earlier releases, from the move that wrote it.
+    the file, or else from the move that wrote it.
     """
     copies = [move.details.superseded for move in moves if move.move_id == item.move_id and move.details.superseded]
-    copies += [_written_copy(move) for move in moves if move.target == item.location and move.lake_file.sha256]
+    copies += describe_written_copies(moves, item.location)
     try:
         stat = stores.objects.stat(stores.key(item.location))
     except errors.NotFound:
@@ -206,12 +209,6 @@ def _trashed_object_record(
         sha256=sha256,
         storage_class=storage_class,
     )
-
-
-def _written_copy(move: MoveRecord) -> SupersededCopy:
-    sha256 = move.lake_file.sha256
-    fingerprint = move.lake_file.fingerprint
-    return SupersededCopy(tier=Tier.COLD, row_count=move.row_count, sha256=sha256, fingerprint=fingerprint)
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,12 +44,13 @@ from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.planning.hot_survey import read_grid
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
+from tiering.lifecycle.schema.guards import guard_truncation
 from tiering.lifecycle.schema.value_changes import require_no_open_update
 from tiering.lifecycle.untier import documents as untier_documents
 from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.effects import CopyToHot, DocumentsWithheld, Handover, UntierEffects, require_same_copy
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
-from tiering.model import Dataset, Form, State, Tier, Transition, Unit
+from tiering.model import Dataset, Form, State, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.kinds import select_by_kind
 from tiering.model.trash_name import GIVE_BACK
@@ -61,7 +62,7 @@ from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
 from tiering.stores.ledger.move_details import UntierDetails
-from tiering.stores.ledger.records import OPEN_STATES, UnitRecord, superseding_details
+from tiering.stores.ledger.records import OPEN_STATES, MoveKind, UnitRecord, superseding_details
 from tiering.stores.ledger.unfinished import close_work, open_work, read_open_work
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.validations import forget_results
@@ -156,6 +157,8 @@ def untier_dataset(
         # The units are listed again, because a move may have begun before the range was marked.
         results = untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
         close_finished_untiers(stores, dataset)
+        for member in dataset.family if dataset.form is Form.TABLE and not stores.is_one_database else ():
+            guard_truncation(stores, member)
         return results
 
 
@@ -370,7 +373,7 @@ def _commit_recall(
         require_same_copy(old_copy, takeover.lock_for_untier(connection, unit))
         details = superseding_details(old_copy)
         move = takeover.insert_move(
-            connection, old_copy.unit, Transition.UNTIER, State.COMMITTED, old_copy.location, details
+            connection, old_copy.unit, MoveKind.UNTIER, State.COMMITTED, old_copy.location, details
         )
         context = MoveContext(stores, dataset, move, now, actor)
         with copy_to_hot(context, connection, old_copy):

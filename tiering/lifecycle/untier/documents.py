@@ -1,7 +1,7 @@
 """`tiering untier` for MongoDB: insert a time range's moved documents back into the hot collection, byte for byte.
 
 If the hot collection already has a document with the same `_id`, that version is kept, unless the two versions
-conflict, meaning that keeping the hot version would lose data. After a conflict, no document of that time range is
+conflict. After a conflict, no document of that time range is
 moved back. Otherwise the returned documents would exist both in the hot collection and in the moved copy, and updates
 to them would look like conflicts too.
 
@@ -25,6 +25,7 @@ from tiering import errors
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
 from tiering.lifecycle.documents.guard import record_conflicts
+from tiering.lifecycle.documents.moved_writes import try_update_validator
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.stores.untier_journal import InsertJournal, forget_journal, has_entries, list_withheld
@@ -45,6 +46,7 @@ from tiering.stores.bson.text import format_id
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.records import TrashStore, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
+from tiering.stores.mongo.move_journal import forget_entries
 from tiering.stores.mongo.ttl import count_expired, list_ttl_indexes
 from tiering.stores.opening import Stores
 from tiering.stores.progress import Progress
@@ -128,6 +130,8 @@ class DocumentUntier(UntierEffects):
         already.
         """
         forget_journal(stores.hot_documents, unit)
+        forget_entries([stores.hot_documents], unit)
+        try_update_validator(stores, dataset)
         return {}
 
 
@@ -161,8 +165,7 @@ def _describe_remedy(dataset: Dataset) -> str:
     return (
         f"Drop or change the index, or remove the withheld documents with `tiering delete {dataset.name} --where "
         '"CONDITION" --reason "REASON"`. The condition must select only those documents. Then run the same '
-        "untier again. Until then, Tiering keeps its copy of the time range, so `tiering query` still finds a "
-        "returned document even if the application deletes it."
+        "untier again. Until then, Tiering keeps its copy of the time range."
     )
 
 

@@ -38,6 +38,7 @@ from tiering.lifecycle.untier.effects import (
 )
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import takeover
+from tiering.stores.ledger.cache_epoch import advance_cache_epoch
 from tiering.stores.ledger.records import UNUSUAL_KEEP, TrashStore, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
 from tiering.stores.ledger.units import append_audit
@@ -302,5 +303,7 @@ def change_waiting_rows(
         for name in changed_names:
             counts = {"removed": waiting.removed_counts[name], "changed": waiting.changed_counts[name]}
             append_audit(ledger, actor, action, name, unit.begin, {**counts, "trash": waiting.trash_tables.get(name)})
+        if changed_names:
+            advance_cache_epoch(ledger)  # in case this process is killed right after the commit
     if changed_names:
         invalidate_cache(stores)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -20,16 +19,13 @@ from tiering.lifecycle.untier import tables as untier_tables
 from tiering.lifecycle.untier.obstacles import find_untier_obstacles
 from tiering.model import Dataset, Unit
 from tiering.model.hints import LIFT_HOLD_HINT
-from tiering.model.time_settings import TIERING_TIMES, TimeSettings
+from tiering.model.time_settings import TIERING_TIMES
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
-from tiering.stores.ledger.sql_settings import read_sql_settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.rows import sealed
-from tiering.stores.postgres.time_settings import may_differ_in_psql
-
-log = logging.getLogger(__name__)
+from tiering.stores.postgres.time_settings import fetch_database_times
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +49,7 @@ def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | Non
     """
     operation = "list withheld rows of"
     tables = _list_withheld_tables(stores, dataset)
-    times = _check_settings(stores, dataset, where, None) if tables else TIERING_TIMES
+    times = fetch_database_times(stores.hot) if tables else TIERING_TIMES
     count = 0
     rows: list[tuple[str | None, ...]] = []
     with stores.hot.transaction(operation, dataset.name, read_only=True) as hot, reject_bad_sql(operation, dataset):
@@ -90,7 +86,7 @@ def change_withheld(
         tables = _list_withheld_tables(stores, dataset)
         if assignments is not None:
             reject_blocking(operation, dataset.name, find_untier_obstacles(stores, root, list(tables)))
-        times = _check_settings(stores, dataset, where, assignments) if tables else TIERING_TIMES
+        times = fetch_database_times(stores.hot) if tables else TIERING_TIMES
         for unit, table in tables.items():
             change = untier_tables.change_waiting_rows(stores, root, unit, table, action, now, actor)
             with change as (ledger, waiting), reject_bad_sql(operation, dataset):
@@ -112,19 +108,6 @@ def change_withheld(
             units += untier.untier_units(stores, [entry], now, actor, lambda unit, total: None)
         untier.close_finished_untiers(stores, dataset.root)
     return WithheldChange(row_count, trash_tables, units)
-
-
-def _check_settings(stores: Stores, dataset: Dataset, where: str, assignments: str | None) -> TimeSettings:
-    """Return the time zone and the date style for the user's SQL, and warn if psql would interpret the SQL
-    differently.
-    """
-    settings = read_sql_settings(stores.hot, stores.warm)
-    with stores.hot.transaction("list withheld rows of", dataset.name) as connection:
-        rows = f"{partitions.regclass(partitions.sealed_parent(dataset.name))} {partitions.quote_name(dataset.name)}"
-        # `day = expression` is also valid as a comparison, which converts the value as the assignment does.
-        if may_differ_in_psql(connection, f"SELECT {assignments or ''}\nFROM {rows} WHERE (\n{where}\n)", settings):
-            log.warning("%s", settings.warning)
-    return settings.used
 
 
 def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:

@@ -17,7 +17,13 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.lifecycle.integrity import newest_by_unit
 from tiering.lifecycle.plan import plan_moves
-from tiering.lifecycle.planning import read_active_pins, read_expiry_reference, require_dataset, survey_dataset
+from tiering.lifecycle.planning import (
+    read_active_pins,
+    read_expiry_reference,
+    require_dataset,
+    survey_dataset,
+    with_age_rule,
+)
 from tiering.lifecycle.space import read_usage
 from tiering.model import Move, Prices, Residence, Stay
 from tiering.model.space import SpaceUsage
@@ -160,7 +166,7 @@ class PageSources:
 
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()
-        dataset = require_dataset(stores, name)
+        dataset = with_age_rule(stores, require_dataset(stores, name))
         residences, newest = survey_dataset(stores, dataset, is_routine=True)
         until = read_expiry_reference(stores, dataset, residences, newest, now)
         pins = read_active_pins(stores, dataset, now)

@@ -159,6 +159,10 @@ ALERTS = (
           "The WAL or oplog archive has a gap or lags, so you cannot restore to some points in time.",
           "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
           "gap.", repeat_seconds=WEEK),
+    AlertRule("BackupIncomplete", "backup_incomplete", 0.0, 0, AlertSeverity.CRITICAL,
+          "The newest backup lacks data, or its test restore could not read some.",
+          "`tiering backups` names the data. Grant the privileges or install what is missing, or list the data in "
+          "`may_omit`. Then run `tiering backup {store}`.", repeat_seconds=WEEK),
     AlertRule("SourceShrank", "source_losses", 0.0, 0, AlertSeverity.CRITICAL,
           "A store has lost most of its content between two backups.",
           "If the loss was not intended, restore the data. Then run `tiering backups accept-loss {store} --source "
@@ -182,12 +186,20 @@ ALERTS = (
           "To see the cause, run `tiering explain {subject}`. Correct the cause, and then run the release command "
           "that the output shows.",
           repeat_seconds=WEEK),
+    AlertRule("DocumentsInConflict", "document_conflicts", 0.0, 0, AlertSeverity.CRITICAL,
+          "Your application has written documents that had already moved. Reads that need them fail.",
+          "To see both versions, run `tiering conflicts {subject} --json`. See docs/runbooks/late-rows.md.",
+          repeat_seconds=DAY),
     AlertRule("MovesPaused", "dataset_obstacles", 0.0, 0, AlertSeverity.WARNING,
-          "A change to a table prevents Tiering from moving or expiring its rows.",
+          "A change to a table or collection prevents Tiering from moving or expiring its rows.",
           "To see the cause and how to fix it, run `tiering doctor`. Queries are not affected.", repeat_seconds=WEEK),
     AlertRule("RetentionOverdue", "retention_overdue", 0.0, 0, AlertSeverity.WARNING,
-          "Rows are past their retention by the calendar, but do not expire.",
-          "Run `tiering doctor`. It says whether the policy file lacks `defaults: 0.9`, or the date is not confirmed.",
+          "Rows are past their retention, but do not expire, because the date is not confirmed.",
+          "Check the clocks, and then run `tiering confirm-date TODAY`, with today's date as YYYY-MM-DD.",
+          repeat_seconds=WEEK),
+    AlertRule("AgeRuleMissing", "age_rule_missing", 0.0, 0, AlertSeverity.WARNING,
+          "Rows are due by the calendar, but wait until the policy file says how their age is measured.",
+          "To move and expire them, add the line `age_from: calendar`. To keep them, add `age_from: newest_row`.",
           repeat_seconds=WEEK),
     # The delay lets a flow retry its task, between whose attempts no process works on the operation.
     AlertRule("WorkUnfinished", "unfinished_operations", 0.0, 300, AlertSeverity.WARNING,

@@ -243,8 +243,8 @@ def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
         remedy = "Grant the user the role `backup`. Atlas Flex has no oplog, so use its snapshots instead."
         yield f"Tiering's user cannot read the oplog: {facts.oplog}", remedy
     if facts.time_series:
-        text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
-        yield text, "Store the series in ordinary collections, or back up the server with its vendor's tool."
+        text = f"backups cannot read these time series collections: {', '.join(facts.time_series)}"
+        yield text, "Grant the user the role `backup`. From MongoDB 9 on, use its vendor's tool for them."
 
 
 def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:

@@ -93,7 +93,9 @@ METRICS = (
     MetricDefinition("missing_rights", "count", "store", "Metrics that the monitor is not permitted to read."),
     MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
     MetricDefinition("retention_overdue", "count", "dataset", "1 if rows are past their retention, but do not expire."),
+    MetricDefinition("age_rule_missing", "count", "dataset", "1 if rows wait until the policy has `age_from`."),
     MetricDefinition("unfinished_operations", "count", "dataset", "Operations on a dataset that stopped halfway."),
+    MetricDefinition("document_conflicts", "count", "dataset", "Hot documents that conflict with a moved version."),
     MetricDefinition("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
     MetricDefinition(
         "damaged_objects", "count", "dataset", "Lake objects that were missing or damaged at their last check."
@@ -103,6 +105,7 @@ METRICS = (
     ),
     MetricDefinition("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
     MetricDefinition("test_restore_overdue", "count", "store", "1 if two scheduled test restores have not passed."),
+    MetricDefinition("backup_incomplete", "count", "store", "1 if the newest backup lacks data or could not be read."),
     MetricDefinition("source_losses", "count", "store", "Losses of most of the content that nobody has accepted."),
     MetricDefinition("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
     MetricDefinition("gateway_connections", "count", "", "Client connections of the gateway."),
@@ -128,6 +131,7 @@ BY_NAME = {metric.name: metric for metric in METRICS}
 ONLY_ON_FAULTS = (
     *("silence", "run_failed", "run_crashed", "job_overdue", "job_failed", "service_stopped", "missing_rights"),
     *("dataset_obstacles", "unfinished_operations", "dataset_quarantines", "damaged_objects", "repaired_objects"),
+    "document_conflicts",
 )
 """The metrics that have no value while all is well."""
 

@@ -19,6 +19,7 @@ from tiering import errors
 from tiering.model.servers import MongoFacts, RedisFacts
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, ROUTER_MESSAGE, MongoServer
+from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.snapshot import count_field_expiry
 
@@ -37,13 +38,7 @@ def mongo_facts(url: SecretStr, name: str, databases: Sequence[str] = ()) -> Mon
             refusal = str(exc).split(", full error:")[0]
         series: list[str] = []
         with contextlib.suppress(PyMongoError, errors.TieringError):
-            for database in server.databases():
-                collections = server.database(database).list_collections(filter={"type": "timeseries"})
-                series += [
-                    f"{database}.{collection['name']}"
-                    for collection in collections
-                    if collection.get("type") == "timeseries"
-                ]
+            series += read_inventory(server).time_series
         with map_errors("inspect", name):
             login = server.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
             hello = server.client.admin.command("hello")

@@ -16,11 +16,11 @@ import yaml
 
 from tiering import errors
 from tiering.model import Policies, Span
-from tiering.model.defaults import AgeFrom
+from tiering.model.choices import AgeFrom
 from tiering.onboarding.plan.candidates import CandidateFinding, MoveAge
 from tiering.onboarding.plan.draft import CLASS_NAME, RETENTION, dump_yaml
 from tiering.onboarding.plan.status import MoveWhenSuggestion
-from tiering.policy.defaults import AGE_FROM
+from tiering.policy.classes import AGE_FROM
 from tiering.policy.lint import LintSeverity, PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.reader import read_yaml
@@ -37,13 +37,16 @@ def choose_class_for_age(text: str, policies: Policies, age: Span) -> tuple[str,
 
     A class with further rules is never chosen, because its retention would delete the rows of the new tables.
     """
-    definition = {"warm_to_cold": str(age), "retention": RETENTION}
-    if policies.defaults.age_from is not AgeFrom.CALENDAR:
+    ages = {"warm_to_cold": str(age), "retention": RETENTION}
+    definition = dict(ages)
+    # Without the key, the class would wait in an installation that has still to choose an age rule.
+    if policies.age_from is not AgeFrom.CALENDAR:
         definition[AGE_FROM] = AgeFrom.CALENDAR.value
     sections = read_yaml(text)
     for policy in policies.classes:
-        if sections.get(policy.name) == definition:
-            return policy.name, definition
+        body = sections.get(policy.name)
+        if body == definition or (body == ages and policies.age_from is None):
+            return policy.name, body
     name = f"{CLASS_NAME}_{age}"
     while name in sections:
         name += "_new"
@@ -73,8 +76,8 @@ def choose_class(text: str, policies: Policies, name: str | None) -> tuple[str, 
             else "Add a data class with `warm_to_cold` to the policy file."
         )
         raise errors.BadArgument(OPERATION, policies.file, cause, hint)
-    age_from = read_yaml(text)[name].get(AGE_FROM, policies.defaults.age_from)
-    return name, MoveAge(ages[name], is_calendar=age_from == AgeFrom.CALENDAR)
+    age_from = read_yaml(text)[name].get(AGE_FROM, policies.age_from)
+    return name, MoveAge(ages[name], is_calendar=age_from != AgeFrom.NEWEST_ROW)
 
 
 def apply_class_condition(findings: list[CandidateFinding], class_body: object) -> list[CandidateFinding]:

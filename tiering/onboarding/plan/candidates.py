@@ -5,10 +5,10 @@
 - A dataset's key is a unique index that contains the time column. If there is no such index, the key is the primary key
   or a unique index on NOT NULL columns. Parent and child tables always use this second kind of key.
 - Rows are moved one month at a time, or one day at a time if a month has more than 2 GiB. A hypertable is moved in
-  whole chunks. With `--older-than`, a range is at most a quarter of that age, because it waits for its youngest row.
+  whole chunks. A range is at most a quarter of the age at which rows move, because it waits for its youngest row.
 - A table becomes a child of another table, and moves together with it, if the foreign key cascades or is NOT NULL. A
   table does not become a child if the foreign key has SET NULL or SET DEFAULT, or if over 2% of the table's rows were
-  written more than a week after their parent rows. With `--older-than`, an empty table needs no such proof.
+  written more than a week after their parent rows. An empty table needs no such proof.
 - Estimates are based on a sample: 32 MiB of a table, 2,000 documents, or the whole time column of a compressed
   hypertable. Child rows are assumed to be as old as their parent rows.
 """
@@ -40,7 +40,7 @@ class MoveAge:
     """The age at which rows move. It counts from now if `is_calendar`, and otherwise from the table's newest row."""
 
     span: Span
-    is_calendar: bool = False
+    is_calendar: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,15 +1,19 @@
 """Choose which fields of a MongoDB collection get their own Parquet columns, based on a sample of documents.
 
-The result is the `fields` setting of the policy file that `tiering init` drafts.
+The result is the settings `fields` and `late` of the policy file that `tiering init` drafts.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
 
-from tiering.model import EXACT_COLUMN, Dataset
+from tiering.model import EXACT_COLUMN, Dataset, Span
+from tiering.model.document_time import TimeField
+from tiering.policy.spans import add_span
 
 FIELDS_MAX = 40
 SHARE_MIN = 0.05
@@ -70,6 +74,22 @@ def draft_fields(sample: Sequence[SampledField], dataset: Dataset) -> tuple[dict
         kind = next((kind for kind, types in _BSON_TYPES.items() if field.types <= types), "json")
         fields[name] = kind if name == field.path else {"path": field.path, "type": kind}
     return fields, omitted_paths
+
+
+def has_late_documents(documents: Sequence[Mapping[str, Any]], time: TimeField, age: Span) -> bool:
+    """Return whether the ObjectIds of a sample show a document that was old enough to move when it was inserted.
+
+    The first day of the collection does not count, because it may have been filled by an import.
+    """
+    created = []
+    for document in documents:
+        if created_at := getattr(document.get("_id"), "generation_time", None):
+            created.append((created_at, time.instant(document.get(time.name))))
+    first_at = min((created_at for created_at, _ in created), default=None)
+    for created_at, at in created:
+        if at and first_at and created_at - first_at > timedelta(days=1) and add_span(at, age) < created_at:
+            return True
+    return False
 
 
 def _is_worth_a_column(field: SampledField) -> bool:

@@ -15,8 +15,6 @@ from tiering.onboarding.plan.candidates import MoveAge, SavingEstimate, TieringC
 
 CLASS_NAME = "history"
 RETENTION = "never"
-RESTORE_WINDOW = "35d"
-"""The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
 BUDGET_GB_MIN = 10
 """The smallest `disk_budget`, in GB, that `tiering init` proposes.
@@ -24,29 +22,27 @@ BUDGET_GB_MIN = 10
 If the first moves need at least this much extra disk, it proposes a fifth of that space, but no less than this.
 """
 
-DEFAULTS_LINE = "defaults: 0.9  # use the defaults of this release; for example, ages count from today\n\n"
-
 NO_BACKUPS_LINE = "# There are no backups without a section `backup_strategy`. `tiering init --backups` adds one."
 
 _HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
 # a row that has moved is in `tiering query`, and no longer in its table. `tiering untier` brings it back.
 
-{defaults}{name}:
+{name}:
   warm_to_cold: {after}  # rows stay in their table until this age, and then go to the lake
   retention: {retention}  # or the age at which rows are deleted, such as 10y
 
-# Your own database backups name lake objects. One that a delete, a merge, an expiry or `tiering untier` has superseded
-# is kept this long, so that such a backup can still be restored. Set it to the age of your oldest backup.
-sweep:
-  restore_window: {restore_window}
-  disk_budget: {budget}  # the space for copies, such as 20GB; a larger backlog waits for the sweep
-
-# Example prices, for estimates only.
+{sweep}# Example prices, for estimates only.
 {prices}
 {no_backups}
 
 datasets:"""
+
+_SWEEP_TEMPLATE = """\
+sweep:
+  disk_budget: {budget_gb}GB  # the space for copies; a larger backlog waits for the sweep
+
+"""
 
 
 def draft_policy(candidates: Sequence[TieringCandidate], age: MoveAge, now: datetime, prices: Prices) -> str:
@@ -55,10 +51,10 @@ def draft_policy(candidates: Sequence[TieringCandidate], age: MoveAge, now: date
     A table that cannot be tiered yet is commented out, with the reasons above it.
     """
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
-    values = {"name": CLASS_NAME, "after": age.span, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
-    values["defaults"] = DEFAULTS_LINE if age.is_calendar else ""
+    values = {"name": CLASS_NAME, "after": age.span, "retention": RETENTION}
     extra_gb = sum(estimate_saving(candidate, age, now, prices).extra_bytes for candidate in candidates) // 10**9
-    values["budget"] = f"{max(BUDGET_GB_MIN, extra_gb // 5)}GB" if extra_gb >= BUDGET_GB_MIN else "none"
+    budget_gb = max(BUDGET_GB_MIN, extra_gb // 5)
+    values["sweep"] = _SWEEP_TEMPLATE.format(budget_gb=budget_gb) if extra_gb >= BUDGET_GB_MIN else ""
     lines = [_HEADER_TEMPLATE.format(**values, no_backups=NO_BACKUPS_LINE, prices=dump_yaml("prices", section))]
     for candidate in candidates:
         saving = estimate_saving(candidate, age, now, prices)
@@ -67,7 +63,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], age: MoveAge, now: date
             has_estimate = member is candidate and bool(member.entry)
             due_note = f"; {format_bytes(saving.freed_bytes)} would move now" if has_estimate else ""
             lines += _comment_lines(f"{member.name}: {size}{due_note}.")
-            if has_estimate and saving.freed_bytes and age.is_calendar:
+            if has_estimate and saving.freed_bytes:
                 lines += _comment_lines(_describe_cost(candidate, saving, prices))
             for finding in member.findings:
                 label = "BLOCKED: " if finding.is_blocking else ""

@@ -27,8 +27,3 @@ class DraftRequest:
     time_names: Mapping[str, str] = field(default_factory=dict)
     children: Collection[str] = ()
     acknowledged: Collection[str] = ()
-
-    @property
-    def has_new_defaults(self) -> bool:
-        """Whether the draft may differ from that of release 0.8, on which scripts with `--after` rely."""
-        return self.age.is_calendar

@@ -20,7 +20,6 @@ from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.indexes import is_own
 from tiering.stores.postgres import history_views, owner_partitions, partitions, slices
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
-from tiering.stores.postgres.enum_columns import SIGNPOST
 from tiering.stores.postgres.footprint import restore_search_path
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.locks import lock_briefly
@@ -30,7 +29,7 @@ from tiering.stores.postgres.rows import sealed
 OWN_SCHEMAS = ("tier_trash", "tiering_stage", "tiering")
 
 _NOT_IN_SCRIPTS = (
-    f"^(marker(_.*)?|moved_.*|iceberg_.*|schema_version|heartbeat|alert_silence|note|text_column|{SIGNPOST})$"
+    "^((marker|type_guard)(_.*)?|moved_.*|iceberg_.*|schema_version|heartbeat|alert_silence|note|text_column)$"
 )
 _RELATIONS = """SELECT nspname || '.' || relname, relkind = 'v'
                 FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
@@ -39,6 +38,8 @@ _RELATIONS = """SELECT nspname || '.' || relname, relkind = 'v'
                   AND nspname || '.' || relname ~ %s ORDER BY 2 DESC, 1"""
 _FUNCTIONS = """SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
                 WHERE nspname IN ('live', 'warm') AND nspname || '.' || proname ~ %s"""
+_ROW_TYPES = """SELECT 'live.' || relname FROM pg_class
+                WHERE relnamespace = to_regnamespace('live') AND relkind = 'c' AND 'live.' || relname ~ %s"""
 
 # Sequences of columns, partitions and members of extensions are left out: they go with what they belong to.
 _FOREIGN_OBJECTS = """
@@ -147,6 +148,8 @@ def drop_schemas(connection: Connection, own_pattern: str) -> list[str]:
     """
     if signatures := [signature for (signature,) in fetch(connection, _FUNCTIONS, (own_pattern,))]:
         execute_format(connection, "DROP FUNCTION {}", sql.SQL(", ".join(signatures)))  # some depend on others
+    for (name,) in fetch(connection, _ROW_TYPES, (own_pattern,)):
+        execute_format(connection, "DROP TYPE {}", name)
     slices.drop_unused_schema(connection)
     slices.drop_server(connection)
     restore_search_path(connection)

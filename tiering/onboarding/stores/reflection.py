@@ -259,7 +259,7 @@ class DatabaseReflection:
 
     def _read(self, value: Any, time_format: TimeFormat) -> float | None:
         seconds = _to_seconds(value, time_format)
-        return None if seconds and self._request.has_new_defaults and is_placeholder(seconds) else seconds
+        return None if seconds and is_placeholder(seconds) else seconds
 
     def _sample_clause(self, table: str) -> tuple[sql.Composable, float]:
         """Return a TABLESAMPLE clause that reads about `SAMPLE_BYTES` of a table, and the fraction that it samples.
@@ -305,7 +305,7 @@ class DatabaseReflection:
         for position, (name, pg_type, is_required) in enumerate(columns):
             sample = [row[position] for row in rows]
             time_format = TimeFormat.DATE if _is_calendar_type(pg_type) else epoch_format(sample)
-            if not time_format and pg_type in _NUMBER_TYPES and self._request.has_new_defaults:
+            if not time_format and pg_type in _NUMBER_TYPES:
                 time_format = epoch_format(value for value in sample if value and 0 < value < _PLACEHOLDER_NUMBER_MIN)
             if not time_format and name in key_kinds:
                 time_format = key_format(key_kinds[name], sample)

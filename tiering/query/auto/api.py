@@ -1,4 +1,4 @@
-"""Run a user's statement with the engine that they or their policy have chosen."""
+"""Run a user's statement with the engine that they have chosen."""
 
 from __future__ import annotations
 
@@ -11,32 +11,39 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.model import Dataset
-from tiering.model.defaults import QueryEngine
-from tiering.model.time_settings import SqlSettings
+from tiering.model.choices import QueryEngine
+from tiering.model.time_settings import TimeSettings
+from tiering.policy.kinds import row_datasets
 from tiering.query import api as duckdb_engine
+from tiering.query.auto.collections import mentions_collection, reads_collections
 from tiering.query.auto.plan.equivalents import LEFT_TO_POSTGRES, MACROS
 from tiering.query.auto.plan.names import redirect_qualified_names
-from tiering.query.auto.plan.steps import GROUPS_MAX, Translation, require_listed_as_written, translate_statement
+from tiering.query.auto.plan.steps import GROUPS_MAX, Translation, translate_statement
 from tiering.query.auto.plan.tree import Unlisted
 from tiering.query.auto.stores.analysis import Analysis, analyze_statement
 from tiering.query.auto.stores.last_step import run_last_step
+from tiering.query.decimals import NO_DECIMAL
 from tiering.query.explain import ExplainMode, split_explain
 from tiering.query.export.spool import ResultSpool
 from tiering.query.parsing import require_short
-from tiering.query.plan.syntax import BadQuery
+from tiering.query.plan.syntax import BadQuery, removed_dataset_error
 from tiering.query.postgres import api as postgres_engine
+from tiering.query.postgres.binding import has_word, list_tiered_tables
 from tiering.query.postgres.loading import QueryOptions
 from tiering.query.postgres.results import conform_batch, find_result_schema
-from tiering.query.postgres.stores.session import ResultColumn, is_misunderstood
+from tiering.query.postgres.stores.session import (
+    ResultColumn,
+    can_create_temporary_tables,
+    is_misunderstood,
+    is_unknown_table,
+)
+from tiering.query.sources import list_removed_tables
 from tiering.query.statement import InexactValues
 from tiering.stores.opening import Stores
 
 _LISTING = re.compile(r"\s*(show|describe|desc)\b", re.IGNORECASE)
-_SHORT_FLOAT = re.compile(r"(::|\bas\s)\s*float\b(?!\s*\()", re.IGNORECASE)
-"""A cast to `float` is one to `float8` in PostgreSQL's tree, but to `real` in DuckDB."""
-_EXACT_COLUMN = re.compile(r'(\w+\.)?("_exact"|\b_exact\b)', re.IGNORECASE)
-"""Tiering's own warnings suggest this column, which the temporary tables do not have."""
-_USE_AUTO = "For PostgreSQL's result, add `--engine auto`."
+_CHOSEN = "this engine was chosen"
+_USE_DUCKDB = "If the statement is DuckDB's SQL, add `--engine duckdb`."
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,20 +57,11 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class _Choice:
-    """Where `auto` runs a statement: in DuckDB from a `translation`, in DuckDB as it is written, or in PostgreSQL.
+    """Where `auto` runs a statement on tables: in DuckDB from a `translation`, or in PostgreSQL."""
 
-    Attributes:
-        unlisted: If DuckDB runs the statement as written, a warning about what may differ.
-        rejection: PostgreSQL's error, if it does not understand the statement.
-    """
-
-    engine: QueryEngine
     reason: str
     translation: Translation | None = None
     columns: Sequence[ResultColumn] = ()
-    warnings: Sequence[str] = ()
-    unlisted: str = ""
-    rejection: BadQuery | None = None
 
 
 def run_query(
@@ -75,72 +73,84 @@ def run_query(
         BadQuery: The statement is invalid, or `auto` would have to call a function with side effects.
         TieringError: As for the two engines.
     """
-    if engine is QueryEngine.POSTGRES:
-        return Answer(postgres_engine.query(stores, text, options), engine, "this engine was chosen")
     if engine is QueryEngine.DUCKDB:
-        rows = _run_as_written(stores, text, options, spool)
-        if warning := describe_unlisted(stores, text, options.settings):
-            options.warn(warning)
-        return Answer(rows, engine, "this engine was chosen")
-    mode, statement = split_explain(text)
+        return Answer(_run_as_written(stores, text, options, spool), engine, _CHOSEN)
+    mode, statement = split_explain(text) if engine is QueryEngine.AUTO else (None, text)
     require_short(statement)
-    redirected, aliases = redirect_qualified_names(statement, postgres_engine.list_tiered_tables(stores))
-    choice = _choose_engine(stores, redirected, aliases, options.settings)
+    redirected, aliases = redirect_qualified_names(statement, list_tiered_tables(stores))
+    options = replace(options, aliases=aliases)
+    if engine is QueryEngine.POSTGRES:
+        return Answer(postgres_engine.query(stores, redirected, options), engine, _CHOSEN)
+    if _LISTING.match(statement):
+        return Answer(_run_as_written(stores, text, options, spool), QueryEngine.DUCKDB, "it lists tables or columns")
+    if mentions_collection(stores, statement) and reads_collections(stores, statement):
+        return _run_on_collections(stores, text, mode, options, spool)
+    try:
+        choice = _choose_engine(stores, redirected, aliases, options.times)
+    except BadQuery as exc:
+        if not is_misunderstood(exc):
+            raise
+        if reads_collections(stores, statement):  # PostgreSQL does not know the names of adopted collections
+            return _run_on_collections(stores, text, mode, options, spool)
+        raise _explain_rejection(stores, exc) from exc
+    return _run_on_tables(stores, redirected, choice, mode, options, spool)
+
+
+def _run_on_tables(
+    stores: Stores,
+    statement: str,
+    choice: _Choice,
+    mode: ExplainMode | None,
+    options: QueryOptions,
+    spool: ResultSpool | None,
+) -> Answer:
+    reason = choice.reason
     if choice.translation:
         try:
             return _run_translation(stores, choice, mode, options, spool)
         except BadQuery as exc:
-            choice = _Choice(QueryEngine.POSTGRES, _describe_fallback(exc))
-    if choice.engine is QueryEngine.POSTGRES:
-        options = replace(options, aliases=aliases)
-        if mode:
-            lines = postgres_engine.explain(stores, redirected, options, mode)
-            return Answer(_with_reason(lines, choice), choice.engine, choice.reason)
-        return Answer(postgres_engine.query(stores, redirected, options), choice.engine, choice.reason)
-    try:
-        rows = _run_as_written(stores, text, options, None if mode else spool)
-    except BadQuery as exc:
-        if choice.rejection is None:
-            raise
-        raise _rejected_by_both(choice.rejection, exc) from exc
-    if choice.unlisted:
-        options.warn(choice.unlisted)
-    return Answer(_with_reason(rows, choice) if mode else rows, choice.engine, choice.reason)
+            reason = _describe_fallback(exc)
+    if mode:
+        lines = postgres_engine.explain(stores, statement, options, mode)
+        return Answer(_with_reason(lines, reason), QueryEngine.POSTGRES, reason)
+    return Answer(postgres_engine.query(stores, statement, options), QueryEngine.POSTGRES, reason)
+
+
+def _run_on_collections(
+    stores: Stores, text: str, mode: ExplainMode | None, options: QueryOptions, spool: ResultSpool | None
+) -> Answer:
+    reason = "the statement reads collections"
+    rows = _run_as_written(stores, text, options, None if mode else spool, is_strict=True)
+    return Answer(_with_reason(rows, reason) if mode else rows, QueryEngine.DUCKDB, reason)
+
+
+def _explain_rejection(stores: Stores, rejection: BadQuery) -> BadQuery:
+    """Add the remedies that PostgreSQL cannot know to its error."""
+    if not is_unknown_table(rejection):
+        return BadQuery("query", "SQL", rejection.cause, f"{rejection.hint} {_USE_DUCKDB}")
+    for table, name in list_removed_tables(stores).items():
+        if has_word(rejection.cause, name) or has_word(rejection.cause, table):
+            return removed_dataset_error(name)
+    tables = ", ".join(dataset.name for dataset in row_datasets(stores.policies))
+    return BadQuery("query", "SQL", rejection.cause, f"Name one of your tables or a dataset: {tables}. {_USE_DUCKDB}")
 
 
 def _describe_fallback(failure: BadQuery) -> str:
-    if isinstance(failure, InexactValues) or LEFT_TO_POSTGRES in failure.cause:
+    if isinstance(failure, InexactValues) or LEFT_TO_POSTGRES in failure.cause or NO_DECIMAL in failure.cause:
         return "DuckDB met a value that it does not compute exactly"
     return f"DuckDB could not finish the statement ({failure.cause.partition('LINE ')[0].strip()})"
 
 
-def _choose_engine(stores: Stores, statement: str, aliases: Mapping[str, Dataset], settings: SqlSettings) -> _Choice:
-    if _LISTING.match(statement):
-        return _Choice(QueryEngine.DUCKDB, "the statement lists tables or columns")
-    warnings: list[str] = []
+def _choose_engine(stores: Stores, statement: str, aliases: Mapping[str, Dataset], times: TimeSettings) -> _Choice:
     try:
-        with analyze_statement(stores, statement, aliases, settings, warnings) as analysis:
-            if name := analysis.find_duckdb_only_source():
-                return _Choice(
-                    QueryEngine.DUCKDB, f"only DuckDB can read {name}", unlisted=_check_as_written(analysis, statement)
-                )
+        with analyze_statement(stores, statement, aliases, times) as analysis:
             _refuse_side_effects(analysis)
-            if analysis.session.may_differ_in_psql(statement, settings):
-                warnings.append(settings.warning)
-            return _translate(analysis, warnings)
-    except BadQuery as exc:
-        if not is_misunderstood(exc):
+            return _translate(analysis)
+    except errors.AccessDenied as exc:
+        if can_create_temporary_tables(stores.hot):
             raise
-        if (without_exact := _EXACT_COLUMN.sub("CAST(NULL AS text)", statement)) != statement:
-            unlisted = _check_text(stores, without_exact, aliases, settings, "")
-            return _Choice(QueryEngine.DUCKDB, "only DuckDB has the column _exact", unlisted=unlisted)
-        reason = f"PostgreSQL does not understand the statement ({exc.cause})"
-        return _Choice(QueryEngine.DUCKDB, reason, unlisted=_describe_foreign_sql(exc), rejection=exc)
-    except (errors.AccessDenied, errors.StoreUnavailable) as exc:
-        reason = f"PostgreSQL could not check the statement ({exc.cause})"
-        return _Choice(
-            QueryEngine.DUCKDB, reason, unlisted=f"{reason}, so DuckDB's result may differ from PostgreSQL's."
-        )
+        hint = "Grant TEMPORARY on the database to Tiering's role. Or use DuckDB's SQL with `--engine duckdb`."
+        raise errors.AccessDenied("query", "SQL", exc.cause, hint) from exc
 
 
 def _refuse_side_effects(analysis: Analysis) -> None:
@@ -149,19 +159,19 @@ def _refuse_side_effects(analysis: Analysis) -> None:
         raise BadQuery("query", "SQL", cause, "To call it anyway, in a read-only transaction, add `--engine postgres`.")
 
 
-def _translate(analysis: Analysis, warnings: Sequence[str]) -> _Choice:
+def _translate(analysis: Analysis) -> _Choice:
     try:
         with analysis.read_tree() as (query, catalog):
             translation = translate_statement(query, catalog)
     except Unlisted as unlisted:
-        return _Choice(QueryEngine.POSTGRES, f"{unlisted} is not known to give the same result in DuckDB")
+        return _Choice(f"{unlisted} is not known to give the same result in DuckDB")
     except BadQuery:
         # The statement may never evaluate the expression, as in a CASE.
-        return _Choice(QueryEngine.POSTGRES, "a constant expression fails")
+        return _Choice("a constant expression fails")
     reason = "everything in the statement is known to give PostgreSQL's result"
     if step := translation.last_step:
         reason = f"it computes the groups exactly, and leaves {step.reason} to PostgreSQL"
-    return _Choice(QueryEngine.DUCKDB, reason, translation, analysis.columns, warnings)
+    return _Choice(reason, translation, analysis.columns)
 
 
 def _run_translation(
@@ -172,7 +182,7 @@ def _run_translation(
     step = choice.translation.last_step
     if mode or step:
         spool = None
-    warnings = list(choice.warnings)
+    warnings: list[str] = []
     prefix = {None: "", ExplainMode.PLAN: "EXPLAIN ", ExplainMode.ANALYZE: "EXPLAIN ANALYZE "}[mode]
     rows = duckdb_engine.query(
         stores,
@@ -184,19 +194,19 @@ def _run_translation(
         warn=warnings.append,
         is_ad_hoc=True,
         spool=spool,
-        translation_macros=MACROS,
+        macros=MACROS,
     )
     if mode:
-        rows = _with_reason(rows, choice)
+        rows = _with_reason(rows, choice.reason)
     elif step:
         if rows.num_rows > GROUPS_MAX:
             raise BadQuery("query", "SQL", "there are too many groups for the last step")
-        rows = run_last_step(stores.hot, step, rows, choice.columns, options.settings.used)
+        rows = run_last_step(stores.hot, step, rows, choice.columns, options.times)
     else:
         rows = _conform(spool or rows, choice.columns)
     for warning in warnings:
         options.warn(warning)
-    return Answer(rows, choice.engine, choice.reason)
+    return Answer(rows, QueryEngine.DUCKDB, choice.reason)
 
 
 def _conform(rows: pa.Table | ResultSpool, columns: Sequence[ResultColumn]) -> pa.Table | ResultSpool:
@@ -212,7 +222,7 @@ def _conform(rows: pa.Table | ResultSpool, columns: Sequence[ResultColumn]) -> p
 
 
 def _run_as_written(
-    stores: Stores, text: str, options: QueryOptions, spool: ResultSpool | None
+    stores: Stores, text: str, options: QueryOptions, spool: ResultSpool | None, *, is_strict: bool = False
 ) -> pa.Table | ResultSpool:
     rows = duckdb_engine.query(
         stores,
@@ -224,66 +234,14 @@ def _run_as_written(
         warn=options.warn,
         is_ad_hoc=True,
         spool=spool,
-        settings=options.settings,
+        times=options.times,
+        is_strict=is_strict,
+        has_decimal_columns=True,
     )
     return spool or rows
 
 
-def _with_reason(plan: pa.Table, choice: _Choice) -> pa.Table:
+def _with_reason(plan: pa.Table, reason: str) -> pa.Table:
     """Add the reason to the line of an EXPLAIN that names the engine."""
     lines = plan.column(0).to_pylist()
-    return pa.table(
-        {"QUERY PLAN": [f"{line}: {choice.reason}" if line.startswith("Run in ") else line for line in lines]}
-    )
-
-
-def _rejected_by_both(rejection: BadQuery, duckdb_error: BadQuery) -> BadQuery:
-    """Report PostgreSQL's error, and DuckDB's too, because the statement may be meant for either."""
-    duckdb_cause = duckdb_error.cause.partition("LINE ")[0].strip()
-    return BadQuery(
-        "query", "SQL", f"{rejection.cause}. DuckDB cannot run it either ({duckdb_cause})", duckdb_error.hint
-    )
-
-
-def describe_unlisted(stores: Stores, text: str, settings: SqlSettings) -> str:
-    """Return a warning if DuckDB is not known to give PostgreSQL's result for a statement as it is written, or ""."""
-    _, statement = split_explain(text)
-    if _LISTING.match(statement):
-        return ""
-    redirected, aliases = redirect_qualified_names(statement, postgres_engine.list_tiered_tables(stores))
-    return _check_text(stores, redirected, aliases, settings, _USE_AUTO)
-
-
-def _check_text(
-    stores: Stores, statement: str, aliases: Mapping[str, Dataset], settings: SqlSettings, advice: str
-) -> str:
-    """Return a warning about the statement as it is written, or "". `advice` is added if PostgreSQL could run it."""
-    try:
-        with analyze_statement(stores, statement, aliases, settings, []) as analysis:
-            warning = _check_as_written(analysis, statement)
-            return f"{warning} {advice}".strip() if warning and not analysis.find_duckdb_only_source() else warning
-    except BadQuery as exc:
-        if (without_exact := _EXACT_COLUMN.sub("CAST(NULL AS text)", statement)) != statement:
-            return _check_text(stores, without_exact, aliases, settings, "")
-        return _describe_foreign_sql(exc)
-    except (errors.AccessDenied, errors.StoreUnavailable) as exc:
-        return (
-            f"PostgreSQL could not check the statement ({exc.cause}), so DuckDB's result may differ from PostgreSQL's."
-        )
-
-
-def _check_as_written(analysis: Analysis, statement: str) -> str:
-    try:
-        if _SHORT_FLOAT.search(statement):
-            raise Unlisted("a cast to `float`")
-        with analysis.read_tree() as (query, catalog):
-            require_listed_as_written(query, catalog)
-    except Unlisted as unlisted:
-        return f"The statement contains {unlisted}, which is not known to give PostgreSQL's result in DuckDB."
-    return ""
-
-
-def _describe_foreign_sql(rejection: BadQuery) -> str:
-    return (
-        f"PostgreSQL does not understand this statement ({rejection.cause}), so it was evaluated by DuckDB's own rules."
-    )
+    return pa.table({"QUERY PLAN": [f"{line}: {reason}" if line.startswith("Run in ") else line for line in lines]})

@@ -10,14 +10,10 @@ from functools import partial
 from tiering.model import EXACT_COLUMN, Column, Kind
 from tiering.query.numbers.rewrite import ID, JSON, NumberOperands, NumberRewriter, has_wrapper_path
 from tiering.query.plan.nodes import ResultField, TextOrigin
+from tiering.query.plan.rewrite import UnknownPosition
 from tiering.query.plan.syntax import BadQuery, Node, require_select
 from tiering.query.stores import duck
 from tiering.stores.bson.columns import ID_COLUMN
-
-_UNTRACKED = (
-    "Numbers in `_id` and in `json` fields are compared as text here, because the statement refers to columns by "
-    "position. Select the columns by name."
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +22,6 @@ class NumberRewrite:
 
     select: Node
     operands: NumberOperands | None = None
-    warnings: Sequence[str] = ()
 
 
 def rewrite_numbers(
@@ -36,7 +31,11 @@ def rewrite_numbers(
     collections: Mapping[str, Sequence[Column]],
     tables: Mapping[str, Sequence[Column]],
 ) -> NumberRewrite:
-    """Rewrite a copy of a statement. `collections` and `tables` have the columns of its views."""
+    """Rewrite a copy of a statement. `collections` and `tables` have the columns of its views.
+
+    Raises:
+        BadQuery: The positions of the columns that may have numbers cannot be determined.
+    """
     datasets = {name: [ResultField(column.name) for column in columns] for name, columns in tables.items()}
     for name, columns in collections.items():
         datasets[name] = [_describe_field(name, column) for column in columns]
@@ -51,10 +50,11 @@ def rewrite_numbers(
     new_select = json.loads(json.dumps(select))
     try:
         rewriter.rewrite(new_select, datasets)
-    except BadQuery:
-        return NumberRewrite(select, warnings=[_UNTRACKED])
+    except UnknownPosition:
+        cause = "it refers to columns by position, so the numbers in `_id` or a `json` field would be compared as text"
+        raise BadQuery("query", "SQL", cause, "Select the columns by name.") from None
     if new_select == select:
-        return NumberRewrite(select)
+        return NumberRewrite(select, operands if operands.textual_columns else None)
     # The parser fills in the members that the new nodes lack, which the next rewrite reads.
     return NumberRewrite(require_select(duck.parse_sql(engine, duck.query_text(engine, new_select))), operands)
 

@@ -1,7 +1,8 @@
 """Define the DuckDB macros that rewrite.py calls, and refuse a statement that would confuse a number with a text.
 
 A key is a text that sorts as MongoDB sorts the value, and is exact for 64-bit integers and for decimals. Its first
-character is 0 for NaN, 1 to 5 for the other numbers, and 6 for anything else, which is followed by the stored text.
+character is 0 for NaN, 1 to 5 for the other numbers, and 6 for anything else in a `json` field. In an `_id`, 6 is for
+texts, 7 for embedded documents, 8 for binary data, 9 for ObjectIds, and a colon for the rest.
 Source: https://www.mongodb.com/docs/manual/reference/bson-type-comparison-order/
 """
 
@@ -11,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from tiering.query.engine import quote_identifier, quote_literal
 from tiering.query.numbers.constants import NUMBER, IdConstants
-from tiering.query.numbers.rewrite import NumberOperands
+from tiering.query.numbers.rewrite import NumberOperands, text_comparison_error
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.stores import duck
 from tiering.query.views import DatasetView
@@ -40,14 +41,22 @@ _MACROS = (
         WHEN starts_with(x, '{{"$numberDouble"')
             THEN tiering_double_digits(nullif(regexp_extract(x, {_WRAPPED}, 1), ''))
         WHEN starts_with(x, '{{"$number') THEN nullif(regexp_extract(x, {_WRAPPED}, 1), '') END""",
-    f"""tiering_id_key(x) AS CASE
+    f"""tiering_value_key(x) AS CASE
         WHEN typeof(x) = 'DOUBLE' THEN tiering_number_key(tiering_double_digits(x::VARCHAR))
         WHEN {_IS_NUMERIC_TYPE} THEN tiering_number_key(x::VARCHAR)
         WHEN regexp_matches(x::VARCHAR, {_WRAPPED}) THEN tiering_number_key(tiering_digits(x::VARCHAR))
         ELSE '6' || x::VARCHAR END""",
+    f"""tiering_id_key(x) AS CASE
+        WHEN {_IS_NUMERIC_TYPE} OR starts_with(x::VARCHAR, '{{"$number') THEN tiering_value_key(x)
+        WHEN regexp_full_match(x::VARCHAR, '[0-9a-f]{{24}}') THEN '9' || x::VARCHAR
+        WHEN starts_with(x::VARCHAR, '"') THEN '6' || coalesce(TRY_CAST(x::VARCHAR AS JSON) ->> '$', x::VARCHAR)
+        WHEN starts_with(x::VARCHAR, '{{"$binary"') THEN '8' || x::VARCHAR
+        WHEN starts_with(x::VARCHAR, '{{"$') THEN ':' || x::VARCHAR
+        WHEN starts_with(x::VARCHAR, '{{') THEN '7' || x::VARCHAR
+        ELSE '6' || x::VARCHAR END""",
     # A field that is one Decimal128 is stored as its digits.
     f"""tiering_json_key(x) AS CASE WHEN regexp_full_match(x::VARCHAR, '{NUMBER}|NaN|-?Infinity')
-        THEN tiering_number_key(x::VARCHAR) ELSE tiering_id_key(x) END""",
+        THEN tiering_number_key(x::VARCHAR) ELSE tiering_value_key(x) END""",
     "tiering_key_kind(k) AS translate(left(k, 1), '2345', '1111')",
     """tiering_if_same_kind(test, a, b, c) AS
         CASE WHEN tiering_key_kind(a) = tiering_key_kind(b) AND tiering_key_kind(a) = tiering_key_kind(c)
@@ -90,6 +99,7 @@ def define_number_macros(
 
     Raises:
         AmbiguousId: The statement does not say whether it means the numeric or the text `_id`s, and would match both.
+        BadQuery: The statement would compare numeric `_id`s as text.
     """
 
     def find_id(columns: Iterable[tuple[str, str]], test: str) -> str | None:
@@ -102,6 +112,9 @@ def define_number_macros(
                 return str(rows[0][0])
         return None
 
+    for column, clause in operands.textual_columns.items():
+        if find_id([column], _IS_NUMBER):
+            raise text_comparison_error(clause, column[1])
     for definition in _MACROS:
         engine.execute(f"CREATE TEMP MACRO {definition}")
     # Where all IDs are text, DuckDB casts them to the other operand's type.

@@ -1,6 +1,6 @@
 """Rewrite a SELECT so that it uses the value of a number in an `_id` or a `json` field, instead of its stored text.
 
-The columns are tracked through aliases, subqueries and CTEs as in plan/rewrite.py. `->` keeps the stored text of a
+The columns are tracked through aliases, subqueries and CTEs by plan/rewrite.py. `->` keeps the stored text of a
 member, so a path may still end in `$numberInt`.
 """
 
@@ -16,21 +16,19 @@ from typing import override
 from tiering.query.numbers.constants import IdConstants, classify_constants, is_number_text, stored_text
 from tiering.query.plan import nodes
 from tiering.query.plan.nodes import NameScope, TextOrigin
-from tiering.query.plan.operands import MacroPurpose, OperandRewriter
-from tiering.query.plan.rewrite import StatementRewriter
-from tiering.query.plan.syntax import Node, walk_tree
-from tiering.query.plan.text_types import ComparisonFamily, TextType
+from tiering.query.plan.rewrite import MacroPurpose, OperandRewriter, StatementRewriter, common_origin
+from tiering.query.plan.syntax import BadQuery, Node, walk_tree
 from tiering.query.plan.traits import string_value
 
-ID = TextType("_id", ComparisonFamily.NATIVE)
-JSON = TextType("json", ComparisonFamily.NATIVE)
-_MEMBER_TEXT = TextType("text", ComparisonFamily.NATIVE)
+ID = "_id"
+JSON = "json"
+_MEMBER_TEXT = "text"
 """The result of `->>`. It compares as text, but may be an object from which more is extracted."""
-_NUMERIC = TextType("numeric", ComparisonFamily.NUMERIC)
 
 _EXTRACT_JSON = ("json_extract", "json_extract_path")
 _EXTRACT_TEXT = ("->>", "json_extract_string", "json_extract_path_text")
 _JSON_FUNCTIONS = re.compile(r"->>|json_(extract.*|each|tree|value|contains|transform.*)|from_json.*")
+_ORDERING_FUNCTIONS = re.compile(r"greatest|least|median|min|max|(approx_|reservoir_)?quantile.*|percentile.*")
 _RANGES = re.compile(r"COMPARE_((LESS|GREATER)THAN.*|BETWEEN)")
 _WRAPPER = re.compile(r"number(Int|Long|Double|Decimal)")
 
@@ -47,13 +45,16 @@ class NumberOperands(OperandRewriter):
         ranged_columns: The `_id`s that are compared with a number, other than by a list.
         cast_columns: The `_id`s that are cast to a number.
         quoted_columns: The `_id`s that are compared with a number in quotes, other than by a list.
+        textual_columns: The `_id`s whose stored texts are compared, each with the clause or function that does so.
     """
 
+    statement: str
     lists: dict[tuple[frozenset[tuple[str, str]], IdConstants], str] = field(default_factory=dict)
     joined_columns: set[tuple[str, str]] = field(default_factory=set)
     ranged_columns: set[tuple[str, str]] = field(default_factory=set)
     cast_columns: set[tuple[str, str]] = field(default_factory=set)
     quoted_columns: set[tuple[str, str]] = field(default_factory=set)
+    textual_columns: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def read_constant(self, node: Node) -> str | Decimal | None:
         """Return the value of a string or a number, or None for any other expression."""
@@ -61,30 +62,22 @@ class NumberOperands(OperandRewriter):
             return None
         if node["value"]["type"]["id"] == "VARCHAR":
             return str(node["value"]["value"])
-        digits = nodes.constant_text(node, _NUMERIC, self.statement)
+        digits = nodes.number_text(node, self.statement)
         return Decimal(digits) if digits else None
 
     @override
-    def convert(self, node: Node, origin: TextOrigin | None) -> None:
-        """Keep the text, because only a cast says which type a value should have."""
-
-    @override
-    def note_grouping(self, origin: TextOrigin | None) -> None:
-        """Group by the text. MongoDB does not allow two equal `_id`s in a collection."""
-
-    @override
-    def common_origin(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
-        known = [origin for origin in origins if origin]
-        if not known:
-            return None
-        columns = [origin.columns for origin in known if origin.type == known[0].type]
-        return TextOrigin(known[0].type, frozenset().union(*columns))
+    def note_text_comparison(self, clause: str, origins: Sequence[TextOrigin | None]) -> None:
+        for origin in filter(None, origins):
+            if origin.type == JSON:
+                raise text_comparison_error(clause, min(origin.columns)[1])
+            if origin.type == ID:
+                self.textual_columns |= dict.fromkeys(origin.columns, clause)
 
     @override
     def make_comparable(
         self, operands: Sequence[Node], origins: Sequence[TextOrigin | None], purpose: MacroPurpose
     ) -> None:
-        origin = self.common_origin(operands, [part for part in origins if part and part.type != _MEMBER_TEXT])
+        origin = common_origin([part for part in origins if part and part.type != _MEMBER_TEXT])
         if origin is None or (len(operands) == 1 and purpose is MacroPurpose.EQUALITY):
             return
         others = [node for node, part in zip(operands, origins, strict=True) if not (part or nodes.is_null(node))]
@@ -113,6 +106,12 @@ class NumberOperands(OperandRewriter):
             _wrap_all([node for node, origin in zip(operands, origins, strict=True) if origin], "tiering_json_scalar")
         elif not values or any(isinstance(value, Decimal) or is_number_text(str(value)) for value in values):
             _wrap_all(operands, "tiering_json_key")
+
+
+def text_comparison_error(clause: str, name: str) -> BadQuery:
+    """Return the error for a clause or function that would compare the numbers in a column by their stored text."""
+    hint = f"Cast the column first, as in `{name}::bigint`, or compare it with an operator, such as `=` after ON."
+    return BadQuery("query", "SQL", f"{clause} would compare the numbers in {name} as text", hint)
 
 
 def _wrap_all(operands: Sequence[Node], macro: str) -> None:
@@ -178,7 +177,7 @@ class NumberRewriter(StatementRewriter):
         return None
 
     def _visit_range(self, node: Node, operands: Sequence[Node], scope: NameScope) -> TextOrigin | None:
-        """Let `<`, `>` and BETWEEN match only values of the same kind, as MongoDB does: a number or anything else.
+        """Let `<`, `>` and BETWEEN match only values of the same kind, as MongoDB does, such as only numbers.
 
         Different kinds give NULL instead of false, because DuckDB's parser turns `NOT a > b` into `a <= b`.
         """
@@ -235,7 +234,7 @@ class NumberRewriter(StatementRewriter):
         if not node["distinct"]:  # with DISTINCT, DuckDB can sort only by an argument
             StatementRewriter._visit_clauses(self, node, name, scope)
         else:
-            self._convert_subtree([node.get("filter"), node.get("filter_expr")], scope)
+            self._visit_subtree([node.get("filter"), node.get("filter_expr")], scope)
 
     @override
     def _visit_function(self, node: Node, scope: NameScope) -> TextOrigin | None:
@@ -253,12 +252,13 @@ class NumberRewriter(StatementRewriter):
         return None
 
     @override
-    def _visit_arguments(self, function: str, arguments: Sequence[Node], scope: NameScope) -> list[TextOrigin]:
+    def _visit_arguments(self, function: str, arguments: Sequence[Node], scope: NameScope) -> None:
         for argument in arguments:
             origin = self._visit_expression(argument, scope)
-            if origin and origin.type != ID and _JSON_FUNCTIONS.fullmatch(function):
+            if _ORDERING_FUNCTIONS.fullmatch(function):
+                self.operands.note_text_comparison(function, [origin])
+            elif origin and origin.type != ID and _JSON_FUNCTIONS.fullmatch(function):
                 self._unwrap_members(argument)
-        return []
 
 
 def has_wrapper_path(select: Node) -> bool:

@@ -9,30 +9,21 @@ from decimal import Decimal
 from functools import lru_cache
 
 from tiering.query.plan.syntax import Node
-from tiering.query.plan.text_types import ComparisonFamily, TextType
 
 _NUMBER = re.compile(r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?")
-_NAMED_TYPES = ("UNBOUND", "USER", "INTERVAL", "LIST")
 
 
 @dataclass(frozen=True, slots=True)
 class TextOrigin:
-    """Describes a SQL expression that DuckDB sees as text, but that has another type in PostgreSQL, such as an enum.
+    """Describes a SQL expression whose value is the stored text of part of a document, such as an `_id`.
 
     Attributes:
-        type: The PostgreSQL type.
+        type: The kind of text, as numbers/rewrite.py names it.
         columns: The (dataset, column) pairs that the expression's values can come from.
-        constants: The constants that the expression's values can come from.
     """
 
-    type: TextType
+    type: str
     columns: frozenset[tuple[str, str]]
-    constants: frozenset[str] = frozenset()
-
-    @property
-    def names(self) -> list[str]:
-        """The sorted names of the columns that the values come from, without the dataset names."""
-        return sorted({name for _, name in self.columns})
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,17 +156,6 @@ def select_position(node: Node) -> int | None:
     return int(node["index"]) if node["class"] == "POSITIONAL_REFERENCE" else None
 
 
-def is_plain_numeric(node: Node, statement: str) -> bool:
-    """Return whether an expression is a cast to NUMERIC without a precision, which DuckDB parses as DECIMAL(18,3)."""
-    size = (node["cast_type"].get("type_info") or {}) if node.get("class") == "CAST" else {}
-    return (size.get("width"), size.get("scale")) == (18, 3) and not _has_default_precision(statement)
-
-
-@lru_cache(maxsize=1)
-def _has_default_precision(statement: str) -> bool:
-    return re.search(r"\(\s*18\s*,\s*3\s*\)", statement) is not None
-
-
 @lru_cache(maxsize=1)
 def _literals_by_double(statement: str) -> dict[float, set[Decimal]]:
     literals: dict[float, set[Decimal]] = {}
@@ -184,21 +164,10 @@ def _literals_by_double(statement: str) -> dict[float, set[Decimal]]:
     return literals
 
 
-def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
-    """Return a SQL constant as text that PostgreSQL can parse as the type `kind`, or None if it is no such constant."""
-    is_numeric = kind.family is ComparisonFamily.NUMERIC
-    if node.get("class") == "CAST":
-        is_same_type = is_plain_numeric(node, statement) if is_numeric else node["cast_type"]["id"] in _NAMED_TYPES
-        return constant_text(node["child"], kind, statement) if is_same_type else None
-    if node.get("class") != "CONSTANT" or is_null(node):
-        return None
+def number_text(node: Node, statement: str) -> str | None:
+    """Return the digits of a constant that is neither NULL nor a string, or None if it is no number."""
     value_type = node["value"]["type"]
     value = node["value"]["value"]
-    if value_type["id"] == "VARCHAR":
-        is_number = is_numeric and _NUMBER.fullmatch(value.strip().removeprefix("-"))
-        return f"{Decimal(value):f}" if is_number else str(value)
-    if not is_numeric:
-        return None
     if value_type["id"] == "DOUBLE":  # it has an exponent or over 38 digits, and the parser has rounded it
         literals = list(_literals_by_double(statement).get(abs(value), ()))
         return f"{literals.pop().copy_sign(Decimal(value)):f}" if len(literals) == 1 else None

@@ -41,6 +41,8 @@ ZONE_YEARS = (1970, 2038)
 """The engines' time zones are compared from the first of these years until the second."""
 ZONE_GUARD = "tiering_in_zone_years"
 """A DuckDB macro that returns a time unchanged, and fails if it is outside ZONE_YEARS."""
+DECIMAL_OF_TEXT = "tiering_decimal"
+"""A DuckDB macro that converts a `numeric` that is stored as text, and fails if the value does not fit a DECIMAL."""
 
 VIEW_CATALOG = "temp"
 VIEW_SCHEMA = "main"
@@ -53,11 +55,17 @@ _DATA_FUNCTIONS = (
 )  # fmt: skip
 """The allowed table functions: value generators, table metadata and DuckDB's own catalogs."""
 ONLY_DATA = "A query can read only the datasets and your tables, not the ledger, files, other hosts or settings."
-DIALECT = "Queries use DuckDB's SQL; docs/handbook/queries.md lists the differences from PostgreSQL."
+DIALECT = "Write the statement in DuckDB's SQL. See docs/reference/queries.md#duckdbs-sql."
 
 
 class BadQuery(PermanentError):
     """The query is invalid or not allowed."""
+
+
+def removed_dataset_error(name: str) -> BadQuery:
+    """Build the error for a query of a dataset that is missing from the policy, whose moved rows it would lack."""
+    cause = f"{name} has moved rows, but is no longer in the policy, so the result would lack them"
+    return BadQuery("query", "SQL", cause, "Put the dataset back into the policy file.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +172,8 @@ def require_data_only(select: Node) -> None:
 
 def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[DatasetNeed]:
     """List what a query needs from each dataset that it names. `select` is the result of `require_select`."""
+    if not columns_of:
+        return []
     tables = [node for node in walk_tree(select) if node.get("type") == "BASE_TABLE"]
     words = set(_iter_strings(select))
     has_table_reader = any(
@@ -171,6 +181,8 @@ def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) ->
     )
     hidden_keywords = _defined_names(select, columns_of).intersection(_NOW_KEYWORDS)
     selects = [node for node in walk_tree(select) if node.get("type") == "SELECT_NODE" and not has_table_reader]
+    paths = [node["column_names"] for node in walk_tree(select) if node.get("class") == "COLUMN_REF"]
+    wants_exact = any(EXACT_COLUMN in map(str.lower, path) for path in paths)
     needs = []
     for dataset, columns in columns_of.items():
         references = [node for node in tables if node["table_name"].lower() == dataset and is_view_reference(node)]
@@ -180,7 +192,7 @@ def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) ->
                 renamed_count = max(len(node["column_name_alias"]) for node in references)
                 used_columns = [*columns[:renamed_count], *(c for c in columns[renamed_count:] if c.lower() in words)]
             uses = tuple(_describe_use(selects, table, columns, hidden_keywords) for table in references)
-            needs.append(DatasetNeed(dataset, tuple(used_columns), uses, EXACT_COLUMN in words))
+            needs.append(DatasetNeed(dataset, tuple(used_columns), uses, wants_exact))
     return needs
 
 

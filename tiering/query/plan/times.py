@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
 
-from tiering.model import Kind
 from tiering.model.time_settings import TimeSettings
-from tiering.query.plan.dialect import DialectDifference
 from tiering.query.plan.syntax import BadQuery, Node
 from tiering.query.plan.traits import (
     CAST_TRAITS,
@@ -32,7 +31,6 @@ DATE_ORDER = (
     "Write the date as '2024-03-05', or read it with `strptime(text, '%d/%m/%y')`."
 )
 DATE_OUTPUT = "DuckDB turns a date into a text such as '2024-03-05', although the database has the date style '{}'."
-STORED_TIMES = "DuckDB reads the times inside the column {} in UTC and with the year first, but the database has {}."
 UNKNOWN_ZONE = (
     "DuckDB does not know the database's time zone, {}, so it uses UTC. "
     "Give the database a time zone that has a name, such as Asia/Shanghai."
@@ -53,32 +51,41 @@ ABBREVIATION = (
 _ZONE_ABBREVIATION = re.compile(r"(?!UTC|GMT)[A-Z]{3,5}", re.IGNORECASE)
 _ZONE_FREE_FUNCTIONS = re.compile(rf"count|epoch(_[mun]s)?|isfinite|{PICKING_FUNCTIONS.pattern}")
 _TEXT_FUNCTIONS = re.compile(r"\|\||concat(_ws)?|string_agg|format")
-_TYPES_WITH_TIMES = re.compile(r"timestamp.*\[\]|date\[\]|(date|ts|tstz)(multi)?range.*")
 
 
 class InexactTimes(BadQuery):
-    """Raised if DuckDB would interpret a statement's dates or times unlike PostgreSQL, and a warning is not enough."""
+    """Raised if DuckDB would interpret a statement's dates or times unlike PostgreSQL."""
 
 
-def find_style_differences(select: Node, values: StatementValues, times: TimeSettings) -> Iterator[DialectDifference]:
-    """Yield a warning for each place in a SELECT where DuckDB parses or prints dates unlike PostgreSQL."""
+@dataclass(frozen=True, slots=True)
+class TimeDifference:
+    """A place where DuckDB may treat a date or a time unlike PostgreSQL.
+
+    Attributes:
+        pattern: If set, this matters only if the regex matches a value in `columns`, or in any column if that is empty.
+    """
+
+    advice: str
+    pattern: str = ""
+    columns: frozenset[str] = frozenset()
+
+
+def find_style_differences(select: Node, values: StatementValues, times: TimeSettings) -> Iterator[TimeDifference]:
+    """Yield each place in a SELECT where DuckDB parses or prints dates unlike PostgreSQL."""
     for node in list_expressions(select):
         operands = values.unite(list_operands(node))
         target = CAST_TRAITS.get(node.get("cast_type", {}).get("id", ""), Trait.NONE)
         if Trait.YEAR_NOT_FIRST in operands.traits and (target | operands.traits) & DATED:
-            yield DialectDifference(DATE_ORDER)
+            yield TimeDifference(DATE_ORDER)
         elif target & DATED and Trait.TEXT in operands.traits:
-            yield DialectDifference(DATE_ORDER, YEAR_NOT_FIRST, frozenset(column.name for column in operands.columns))
+            yield TimeDifference(DATE_ORDER, YEAR_NOT_FIRST, frozenset(column.name for column in operands.columns))
 
         makes_text = target is Trait.TEXT or _TEXT_FUNCTIONS.fullmatch(function_name(node))
         if makes_text and operands.traits & DATED and not times.prints_iso:
-            yield DialectDifference(DATE_OUTPUT.format(times.date_style))
-        for column in () if times.prints_like_tiering else operands.columns:
-            if column.kind is Kind.EXACT_TEXT and _TYPES_WITH_TIMES.fullmatch(column.pg_type):
-                yield DialectDifference(STORED_TIMES.format(column.name, times))
+            yield TimeDifference(DATE_OUTPUT.format(times.date_style))
 
 
-def find_zone_differences(select: Node, values: StatementValues, time_zone: str) -> Iterator[DialectDifference]:
+def find_zone_differences(select: Node, values: StatementValues, time_zone: str) -> Iterator[TimeDifference]:
     """Yield each place where DuckDB, running in `time_zone`, handles time zones differently from PostgreSQL."""
     for node in list_expressions(select):
         name = function_name(node)
@@ -88,10 +95,10 @@ def find_zone_differences(select: Node, values: StatementValues, time_zone: str)
         has_abbreviated_literal = Trait.ABBREVIATED_ZONE in traits and Trait.INSTANT in target | traits
         zone_names = map(string_value, operands) if name == "timezone" else ()
         if has_abbreviated_literal or any(map(_ZONE_ABBREVIATION.fullmatch, zone_names)):
-            yield DialectDifference(ABBREVIATION)
+            yield TimeDifference(ABBREVIATION)
         has_only_times = all(values.of(operand).traits & (DATED | Trait.LITERAL) for operand in operands)
         if name == "-" and has_only_times and Trait.INSTANT in traits and time_zone != "UTC":
-            yield DialectDifference(SUBTRACTION.format(time_zone))
+            yield TimeDifference(SUBTRACTION.format(time_zone))
 
 
 def may_depend_on_zone(select: Node, values: StatementValues) -> bool:

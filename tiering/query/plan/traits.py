@@ -1,8 +1,8 @@
-"""Estimate whether a SQL expression can be text, a time or NULL, and which columns it is computed from.
+"""Estimate whether a SQL expression can be text or a time, and which columns it is computed from.
 
-ordering.py and times.py use this to decide whether to warn that DuckDB may differ from PostgreSQL. Name scopes are
-ignored, so a name has the properties of every column and alias with that name. That can cause an unnecessary warning,
-but never a missing one.
+times.py uses this to decide whether a statement depends on the time zone or date style. Name scopes are ignored, so a
+name has the properties of every column and alias with that name. That can cause an unnecessary refusal, but never a
+missing one.
 """
 
 from __future__ import annotations
@@ -34,10 +34,6 @@ class Trait(Flag):
     """The value may be a date literal that does not start with a four-digit year, such as '05/03/24'."""
     ABBREVIATED_ZONE = auto()
     """The value may be a time literal with an abbreviated time zone, such as '2024-03-01 08:00:00 CST'."""
-    COMPUTED = auto()
-    """The value may be computed, rather than read directly from a column."""
-    NEW_NULL = auto()
-    """The value can be NULL even if none of its input columns is NULL."""
 
 
 DATED = Trait.INSTANT | Trait.WALL_CLOCK
@@ -78,20 +74,11 @@ PICKING_FUNCTIONS = re.compile(
 )
 """Matches the SQL functions that return one or more of their input values unchanged, such as `max` and `lag`."""
 _DATE_ARITHMETIC = ("+", "-", "date_trunc", "time_bucket")
-_NEVER_NULL = re.compile(r"count(_star)?|row_number|(dense_)?rank|ntile|now")
-_NULL_ONLY_FOR_NULL = re.compile(
-    r"[-+*/%]|//|\|\||min|max|sum|avg|abs|round|floor|ceil|length|lower|upper|left|right|substr(ing)?|greatest|least"
-    r"|date_trunc|date_part|time_bucket|strftime|timezone|epoch|to_\w+|trunc|date|year|month|day|hour|concat"
-)
-_SOURCE_TYPES = ("BASE_TABLE", "SUBQUERY", "TABLE_FUNCTION")
-_PADDED_SIDES = {"LEFT": ("right",), "RIGHT": ("left",), "OUTER": ("left", "right"), "FULL": ("left", "right")}
-_DIGITS_FORMAT = re.compile(r"(%[YmdHMS]|[-: ])*")
-"""Matches `strftime` formats that produce only digits and separators, which sort the same in every collation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """The possible properties of a SQL expression's values, such as text or nullable, and their source columns."""
+    """The possible properties of a SQL expression's values, such as text or a time, and their source columns."""
 
     traits: Trait = Trait.NONE
     columns: frozenset[Column] = frozenset()
@@ -101,25 +88,20 @@ class Values:
 
 
 class StatementValues:
-    """Infers whether each expression in a statement can be text, a time or NULL, and which columns it uses.
+    """Infers whether each expression in a statement can be text or a time, and which columns it uses."""
 
-    `text_names` lists additional columns that DuckDB compares as text.
-    """
-
-    def __init__(self, select: Node, columns: Iterable[Column], text_names: Iterable[str] = ()) -> None:
+    def __init__(self, select: Node, columns: Iterable[Column]) -> None:
         self._by_name: dict[str, Values] = defaultdict(Values)
         self._aliases: dict[str, list[Node]] = defaultdict(list)
         self._by_node: dict[int, Values] = {}
-        text_names = set(text_names)
         for column in columns:
-            traits = Trait.TEXT if column.name in text_names else _KIND_TRAITS.get(column.kind, Trait.NONE)
+            traits = _KIND_TRAITS.get(column.kind, Trait.NONE)
             self._by_name[column.name.lower()] |= Values(traits, frozenset({column}))
         self._all_columns = Values()
         for values in self._by_name.values():
             self._all_columns |= values
         for node in walk_tree(select):
             self._note_names(node)
-        self._padding = _find_padding(select)
 
     def _note_names(self, node: Node) -> None:
         if "class" in node and node["alias"]:
@@ -134,14 +116,14 @@ class StatementValues:
                 self._aliases[name.lower()].append(item)
 
     def unite(self, nodes: Iterable[Node]) -> Values:
-        """Return the combined properties (such as text or nullable) and source columns of several SQL expressions."""
+        """Return the combined properties (such as text or a time) and source columns of several SQL expressions."""
         values = Values()
         for node in nodes:
             values |= self.of(node)
         return values
 
     def of(self, node: Node) -> Values:
-        """Return a SQL expression's possible properties, such as text or nullable, and its source columns."""
+        """Return a SQL expression's possible properties, such as text or a time, and its source columns."""
         if id(node) not in self._by_node:
             self._by_node[id(node)] = self._of_expression(node)
         return self._by_node[id(node)]
@@ -151,39 +133,22 @@ class StatementValues:
             case "CONSTANT":
                 return Values(_constant_traits(node))
             case "COLUMN_REF":
-                *qualifiers, name = map(str.lower, node["column_names"])
-                values = self._of_name(name)
-                if self._padding and ".".join(qualifiers) not in self._padding.complete_tables:
-                    # A name that comes from no column, such as that of a count, is NULL only if its subquery is padded.
-                    is_padded = bool(values.columns) or self._padding.pads_subqueries
-                    return values | Values(Trait.NEW_NULL if is_padded else Trait.NONE)
-                return values
+                return self._of_name(node["column_names"][-1].lower())
             case "STAR" | "POSITIONAL_REFERENCE":
-                return self._all_columns | Values(Trait.NEW_NULL if self._padding else Trait.NONE)
+                return self._all_columns
             case "CAST":
-                child = self.of(node["child"])
-                traits = CAST_TRAITS.get(node["cast_type"]["id"], Trait.NONE) | Trait.COMPUTED
-                traits |= Trait.NEW_NULL if node["try_cast"] else child.traits & Trait.NEW_NULL
-                return Values(traits, child.columns)
-            case "CASE":
-                return self.unite(list_operands(node))
-            case "OPERATOR" if node["type"] == "OPERATOR_COALESCE":
-                values = self.unite(node["children"])
-                last = self.of(node["children"][-1])
-                is_never_null = not last.columns and Trait.NEW_NULL not in last.traits
-                return Values(values.traits & ~Trait.NEW_NULL | Trait.COMPUTED) if is_never_null else values
-            case "OPERATOR" if node["type"] == "ARRAY_EXTRACT":
-                return self.unite(node["children"]) | Values(Trait.NEW_NULL | Trait.COMPUTED)
+                return Values(CAST_TRAITS.get(node["cast_type"]["id"], Trait.NONE), self.of(node["child"]).columns)
             case "SUBQUERY" if node["subquery_type"] == "SCALAR":
-                return self.unite(_first_outputs(node)) | Values(Trait.NEW_NULL)
+                return self.unite(_first_outputs(node))
             case "FUNCTION" | "WINDOW":
                 return self._of_call(node)
         operands = self.unite(list_operands(node))
-        return Values(Trait.COMPUTED | operands.traits & Trait.NEW_NULL, operands.columns)
+        is_choice = node["class"] == "CASE" or node["type"] in ("OPERATOR_COALESCE", "ARRAY_EXTRACT")
+        return operands if is_choice else Values(columns=operands.columns)
 
     def _of_name(self, name: str) -> Values:
         if name not in self._by_name and name not in self._aliases:
-            return Values(_function_traits(name) or Trait.NEW_NULL)  # a keyword such as CURRENT_DATE, or from VALUES
+            return Values(_function_traits(name))  # a keyword such as CURRENT_DATE, or from VALUES
         # The aliases are taken out first, because one may refer to its own name, as in `sum(x) AS x`.
         for node in self._aliases.pop(name, ()):
             self._by_name[name] = self._by_name[name] | self._of_expression(node)
@@ -191,56 +156,11 @@ class StatementValues:
 
     def _of_call(self, node: Node) -> Values:
         name = function_name(node)
-        if _NEVER_NULL.fullmatch(name):
-            return Values(_function_traits(name) | Trait.COMPUTED)
         arguments = self.unite(list_operands(node))
-        traits = arguments.traits
-        if not PICKING_FUNCTIONS.fullmatch(name):
-            traits &= Trait.NEW_NULL | DATED if name in _DATE_ARITHMETIC else Trait.NEW_NULL
-            traits |= _function_traits(name) | Trait.COMPUTED
-        if name == "strftime" and _DIGITS_FORMAT.fullmatch("".join(map(string_value, node["children"])) or "?"):
-            traits &= ~Trait.TEXT
-        # A filter or a window's frame can leave an aggregate without rows.
-        may_lack_rows = node.get("filter") or node.get("filter_expr") or "EXPR" in node.get("end", "")
-        if may_lack_rows or not _NULL_ONLY_FOR_NULL.fullmatch(name):
-            traits |= Trait.NEW_NULL
-        return Values(traits, arguments.columns)
-
-
-@dataclass(frozen=True, slots=True)
-class _Padding:
-    """Describes which tables of a statement can get all-NULL rows from an outer join or a ROLLUP.
-
-    Attributes:
-        complete_tables: The aliases of the tables that never get such rows.
-        pads_subqueries: Whether a subquery or a CTE can get such rows, in which case even its counts can be NULL.
-    """
-
-    complete_tables: set[str]
-    pads_subqueries: bool
-
-
-def _find_padding(select: Node) -> _Padding | None:
-    parts = list(walk_tree(select))
-    if any(len(node.get("group_sets", ())) > 1 for node in parts):
-        return _Padding(set(), pads_subqueries=True)
-    padded_sides = [node[side] for node in parts for side in _PADDED_SIDES.get(node.get("join_type", ""), ())]
-    if not padded_sides:
-        return None
-    cte_names = {entry["key"].lower() for node in parts for entry in node.get("cte_map", {}).get("map", ())}
-
-    def is_table(node: Node) -> bool:
-        return node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in cte_names
-
-    sources = [node for node in parts if node.get("type") in _SOURCE_TYPES and "class" not in node]
-    padded_ids = set(map(id, walk_tree(padded_sides)))
-    incomplete_aliases = {_table_alias(node) for node in sources if id(node) in padded_ids or not is_table(node)}
-    pads_subqueries = any(id(node) in padded_ids and not is_table(node) for node in sources)
-    return _Padding(set(map(_table_alias, sources)) - incomplete_aliases, pads_subqueries)
-
-
-def _table_alias(table: Node) -> str:
-    return str(table["alias"] or table.get("table_name", "")).lower()
+        if PICKING_FUNCTIONS.fullmatch(name):
+            return arguments
+        kept_traits = arguments.traits & DATED if name in _DATE_ARITHMETIC else Trait.NONE
+        return Values(kept_traits | _function_traits(name), arguments.columns)
 
 
 def list_expressions(select: Node) -> list[Node]:
@@ -301,9 +221,7 @@ def _function_traits(name: str) -> Trait:
 
 
 def _constant_traits(node: Node) -> Trait:
-    if node["value"]["is_null"]:
-        return Trait.NEW_NULL
-    if node["value"]["type"]["id"] != "VARCHAR":
+    if node["value"]["is_null"] or node["value"]["type"]["id"] != "VARCHAR":
         return Trait.NONE
     traits = Trait.LITERAL
     if _WITHOUT_OFFSET.fullmatch(string_value(node)):

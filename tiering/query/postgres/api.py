@@ -17,15 +17,20 @@ import pyarrow as pa
 
 from tiering.lifecycle import warn_of_stopped_work
 from tiering.model import Dataset
-from tiering.policy.kinds import row_datasets
+from tiering.model.unfinished import Staleness
 from tiering.query.explain import ExplainMode, describe_scan
 from tiering.query.fetching import retry_after_moves
-from tiering.query.kinds import TableScan, scan_class_of
-from tiering.query.postgres.binding import BoundStatement, bind_statement, define_tables
+from tiering.query.postgres.binding import (
+    BoundStatement,
+    bind_statement,
+    define_tables,
+    list_tiered_tables,
+    open_statement_session,
+)
 from tiering.query.postgres.live_views import query_live_views
 from tiering.query.postgres.loading import QueryOptions, RowSource, load_tables, open_source, plan_scan
 from tiering.query.postgres.results import convert_result
-from tiering.query.postgres.stores.session import QuerySession, open_session
+from tiering.query.postgres.stores.session import QuerySession
 from tiering.query.tables import open_snapshot
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, fetch_value
@@ -58,9 +63,9 @@ def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
 
 def explain(stores: Stores, statement: str, options: QueryOptions, mode: ExplainMode) -> pa.Table:
     """Describe which rows a SELECT would load, like EXPLAIN of the other engine. With ANALYZE, also run it."""
-    with open_session(stores.hot, list_tiered_tables(stores), options.settings.used) as session:
-        tables = define_tables(stores, session, statement, options.aliases, options.warn)
-        needs = bind_statement(session, statement, tables, options.settings).needs
+    with open_statement_session(stores, options.times) as session:
+        tables = define_tables(stores, session, statement, options.aliases)
+        needs = bind_statement(session, statement, tables).needs
     lines = [line for need in needs for line in describe_scan(stores, plan_scan(stores, need, options))]
     lines.append("Run in PostgreSQL")
     if mode is ExplainMode.ANALYZE:
@@ -77,10 +82,14 @@ def query_by_chunks(
 
     The statement refers to the current chunk as CHUNK_TABLE. Other names are resolved as in `query`. Return one table
     per chunk, with values in PostgreSQL's text form. Reading stops once the results have `rows_enough` rows.
+
+    This is for commands that change rows. They may search a dropped table, and one with an unfinished delete.
     """
+    stores = stores.tolerating(dataset, Staleness.DELETE, Staleness.DROP)
 
     def attempt() -> list[pa.Table]:
-        with _open_statement(stores, statement, {CHUNK_TABLE: dataset}, options) as (session, bound, sources):
+        aliases = {**options.aliases, CHUNK_TABLE: dataset}
+        with _open_statement(stores, statement, aliases, options) as (session, bound, sources):
             if (source := sources.pop(CHUNK_TABLE, None)) is None:
                 return []  # the planner has found that no row can match
             load_tables(list(sources.values()), options.temp_mb_max)
@@ -99,11 +108,6 @@ def query_by_chunks(
     return retry_after_moves(dataset.name, attempt)
 
 
-def list_tiered_tables(stores: Stores) -> list[Dataset]:
-    """List the datasets that are tiered PostgreSQL tables, which are the datasets that this engine can read."""
-    return [dataset for dataset in row_datasets(stores.policies) if scan_class_of(dataset) is TableScan]
-
-
 @contextmanager
 def _open_statement(
     stores: Stores, statement: str, aliases: Mapping[str, Dataset], options: QueryOptions
@@ -113,12 +117,9 @@ def _open_statement(
             # The server cannot see a deadlock in which a migration waits for one of our sessions, and blocks the other.
             execute(snapshot.hot, "SET LOCAL lock_timeout = '1min'")
             snapshot_id = fetch_value(snapshot.hot, "SELECT pg_export_snapshot()")
-            datasets = list_tiered_tables(stores)
-            session = stack.enter_context(open_session(stores.hot, datasets, options.settings.used, snapshot_id))
-            tables = define_tables(stores, session, statement, aliases, options.warn)
-            bound = bind_statement(session, statement, tables, options.settings, options.user_select)
-            for warning in bound.warnings:
-                options.warn(warning)
+            session = stack.enter_context(open_statement_session(stores, options.times, snapshot_id))
+            tables = define_tables(stores, session, statement, aliases)
+            bound = bind_statement(session, statement, tables)
             sources = {
                 need.name: stack.enter_context(open_source(stores, snapshot, need, options)) for need in bound.needs
             }

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from tiering.lifecycle.schema import is_dropped, read_layout
 from tiering.model import Dataset
 from tiering.model.table_time import time_axis
-from tiering.model.time_settings import SqlSettings
+from tiering.model.time_settings import TimeSettings
+from tiering.policy import trading_names
+from tiering.policy.kinds import row_datasets
 from tiering.query.engine import BoundFilter
+from tiering.query.kinds import TableScan, scan_class_of
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres.plan import Bounds, PlannedScan, enclose_bounds, find_scans, narrow_bounds
-from tiering.query.postgres.stores.session import NeedsPrimaryKey, QuerySession, ResultColumn
-from tiering.query.postgres.stores.temp_table import TempColumn, TempTable, describe_columns, resolve_table
+from tiering.query.postgres.stores.session import NeedsPrimaryKey, QuerySession, ResultColumn, open_session
+from tiering.query.postgres.stores.temp_table import (
+    TempColumn,
+    TempTable,
+    create_synonym,
+    describe_columns,
+    resolve_table,
+)
+from tiering.query.sources import list_removed_tables, require_all_bars
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import column_template, sealed_parent
 
@@ -34,15 +45,26 @@ class TableNeed:
 
 @dataclass(frozen=True, slots=True)
 class BoundStatement:
-    """A statement that PostgreSQL has validated: its result columns, the temporary tables to fill, and any warnings."""
+    """A statement that PostgreSQL has validated: its result columns, and the temporary tables to fill."""
 
     columns: Sequence[ResultColumn]
     needs: Sequence[TableNeed]
-    warnings: Sequence[str]
+
+
+def open_statement_session(
+    stores: Stores, times: TimeSettings, snapshot_id: str = ""
+) -> AbstractContextManager[QuerySession]:
+    """Open the PostgreSQL session for a user's statement, optionally in an exported snapshot."""
+    return open_session(stores.hot, list_tiered_tables(stores), times, snapshot_id, list_removed_tables(stores))
+
+
+def list_tiered_tables(stores: Stores) -> list[Dataset]:
+    """List the datasets that are tiered PostgreSQL tables, which are the datasets that this engine can read."""
+    return [dataset for dataset in row_datasets(stores.policies) if scan_class_of(dataset) is TableScan]
 
 
 def define_tables(
-    stores: Stores, session: QuerySession, statement: str, aliases: Mapping[str, Dataset], warn: Callable[[str], None]
+    stores: Stores, session: QuerySession, statement: str, aliases: Mapping[str, Dataset]
 ) -> list[TempTable]:
     """Describe a temporary table for each dataset that a statement mentions, and for each of `aliases`.
 
@@ -53,12 +75,15 @@ def define_tables(
         name = dataset.hot_table.partition(".")[2]
         if has_word(statement, name) and resolve_table(session.connection, name) == dataset.hot_table:
             by_name[name] = dataset
+    hidden_tables = {}
     for dataset in (dataset for dataset in session.datasets if has_word(statement, dataset.name)):
         by_name[dataset.name] = dataset
-        if (other := resolve_table(session.connection, dataset.name)) not in (None, dataset.hot_table):
-            warn(f"{dataset.name} means the dataset with the table {dataset.hot_table}, not the table {other}.")
+        if dataset.name not in aliases and (other := resolve_table(session.connection, dataset.name)):
+            hidden_tables[dataset.name] = None if other == dataset.hot_table else other
+    trading_views = _find_trading_views(stores, session, statement)
+    _name_untiered_datasets(stores, session, statement, {*by_name, *aliases})
     tables = []
-    for name, dataset in {**by_name, **aliases}.items():
+    for name, dataset in {**trading_views, **by_name, **aliases}.items():
         columns = describe_columns(session.connection, dataset.hot_table)
         if not columns and is_dropped(stores, dataset):
             columns = _describe_dropped_table(stores, session, dataset)
@@ -67,8 +92,32 @@ def define_tables(
                 root_columns = describe_columns(session.connection, column_template(session.connection, dataset.root))
                 columns += [replace(column, name=inherited) for column in root_columns if column.name == source]
         if columns:
-            tables.append(TempTable(session.connection, dataset, name, columns))
+            time_name = trading_names.VIEW_TIME_COLUMN if name in trading_views else None
+            tables.append(TempTable(session.connection, dataset, name, columns, time_name, hidden_tables.get(name)))
     return tables
+
+
+def _find_trading_views(stores: Stores, session: QuerySession, statement: str) -> dict[str, Dataset]:
+    """Find the names in a statement under which TradingAgents-CN's SQL reads a tiered table."""
+    views = {}
+    for view, name in trading_names.QUERY_VIEWS.items():
+        dataset = stores.policies.dataset(name)
+        is_mentioned = has_word(statement, view) and not stores.policies.dataset(view)
+        if is_mentioned and dataset and dataset in session.datasets and not resolve_table(session.connection, view):
+            require_all_bars(stores, view, dataset)
+            views[view] = dataset
+    return views
+
+
+def _name_untiered_datasets(stores: Stores, session: QuerySession, statement: str, used_names: set[str]) -> None:
+    """Let a statement read a table that never moves by its dataset's name, unless that name means something else."""
+    connection = session.connection
+    for dataset in stores.policies.datasets:
+        if dataset.hot != "postgresql" or dataset.is_tiered or not has_word(statement, dataset.name):
+            continue
+        is_name_free = dataset.name not in used_names and not resolve_table(connection, dataset.name)
+        if is_name_free and describe_columns(connection, dataset.hot_table):
+            create_synonym(connection, dataset.name, dataset.hot_table)
 
 
 def _describe_dropped_table(stores: Stores, session: QuerySession, dataset: Dataset) -> list[TempColumn]:
@@ -88,23 +137,32 @@ def bind_columns(session: QuerySession, statement: str, tables: Sequence[TempTab
     """Create the empty temporary tables, bind a statement to them, and return its columns. Raises BadQuery."""
     for table in tables:
         table.create()
+    renamed = [(table, table.dataset.time_column, table.time_name) for table in tables if table.time_name]
+    for table, name, time_name in renamed:
+        table.rename_column(name, time_name)
     try:
-        return session.bind(statement)
+        columns = session.bind(statement)
     except NeedsPrimaryKey:  # only then, because a key slows the load, and may have been used again
         for table in tables:
             table.copy_primary_key()
-        return session.bind(statement)
+        columns = session.bind(statement)
+    for table, name, time_name in renamed:
+        table.rename_column(time_name, name)
+    for table in tables:
+        if table.hidden_table and session.list_used_columns(table.relation):
+            cause = (
+                f"{table.name} could mean {table.hidden_table}, or the dataset with the table {table.dataset.hot_table}"
+            )
+            raise BadQuery("query", "SQL", cause, "Write the table's name with its schema.")
+    return columns
 
 
-def bind_statement(
-    session: QuerySession, statement: str, tables: Sequence[TempTable], settings: SqlSettings, user_select: str = ""
-) -> BoundStatement:
+def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempTable]) -> BoundStatement:
     """Create the empty temporary tables, and ask PostgreSQL which of their columns and rows a statement needs.
 
-    QueryOptions explains `settings` and `user_select`. Raises BadQuery.
+    Raises BadQuery.
     """
     columns = bind_columns(session, statement, tables)
-    warnings = [settings.warning] if session.may_differ_in_psql(user_select or statement, settings) else []
     renamed = {table.name: table.rename(f"tiering rows {number}") for number, table in enumerate(tables)}
     narrowed = {name: _keep_used_columns(session, table) for name, table in renamed.items()}
     with session.savepoint():
@@ -118,7 +176,7 @@ def bind_statement(
             enclosing = enclose_bounds([_evaluate_bounds(session, table, scan) for scan in scans])
             bounds = tuple(BoundFilter(column, operator, values) for (column, operator), values in enclosing.items())
             needs.append(TableNeed(name, table, bounds, any(scan.is_repeated for scan in scans)))
-    return BoundStatement(columns, needs, warnings)
+    return BoundStatement(columns, needs)
 
 
 def _keep_used_columns(session: QuerySession, table: TempTable) -> TempTable:

@@ -13,13 +13,12 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle import warn_of_stopped_work
 from tiering.lifecycle.definitions import require_definition
-from tiering.lifecycle.schema import is_view_current, read_layout
+from tiering.lifecycle.schema import is_view_current, read_layout, require_in_step, require_no_new_migration
 from tiering.model import ColdRows, Dataset
-from tiering.query.defaults import report_value_changes
-from tiering.query.postgres.binding import TableNeed, bind_statement, define_tables
+from tiering.query.postgres.binding import TableNeed, bind_statement, define_tables, open_statement_session
 from tiering.query.postgres.loading import QueryOptions, plan_scan
 from tiering.query.postgres.results import convert_result
-from tiering.query.postgres.stores.session import is_cancellation, open_session
+from tiering.query.postgres.stores.session import is_cancellation
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import map_errors
 
@@ -36,10 +35,10 @@ def query_live_views(
     """
     if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
         return None
-    with open_session(stores.hot, datasets, options.settings.used) as session:
-        tables = define_tables(stores, session, statement, options.aliases, options.warn)
+    with open_statement_session(stores, options.times) as session:
+        tables = define_tables(stores, session, statement, options.aliases)
         with session.savepoint():
-            bound = bind_statement(session, statement, tables, options.settings)
+            bound = bind_statement(session, statement, tables)
             needs = bound.needs
             # The views lock the tiered tables themselves, so a function that reads one would go unnoticed.
             if not needs or session.may_read_indirectly():
@@ -60,8 +59,6 @@ def query_live_views(
                 raise
             log.info("falling back to temporary tables cause=%s", exc.cause)
             return None
-    for warning in bound.warnings:
-        options.warn(warning)
     warn_of_stopped_work(stores, [need.table.dataset for need in needs], options.warn)
     return convert_result(texts, [column.type_oid for column in columns])
 
@@ -69,16 +66,17 @@ def query_live_views(
 def _is_view_suitable(stores: Stores, need: TableNeed, options: QueryOptions) -> bool:
     """Return whether a query can read the view `live.<dataset>`, which combines all tiers, instead of copying rows.
 
-    The view must be up to date, and the query must scan it only once. No column may have unknown values in older rows,
-    because the view could not warn about them.
+    The view must be up to date, and the query must scan it only once.
     """
     dataset = need.table.dataset
-    if dataset.cold_rows is not ColdRows.READ or need.is_scanned_repeatedly:
+    if dataset.cold_rows is not ColdRows.READ or need.is_scanned_repeatedly or need.table.time_name:
         return False
     require_definition(stores, dataset)
     scan = plan_scan(stores, need, options)
     layout = read_layout(stores, dataset)
-    if layout.is_dropped or any(column.unknown_until for column in scan.columns):
+    if layout.is_dropped:
         return False
-    with report_value_changes(stores, scan), stores.hot.transaction("query", dataset.name) as connection:
+    require_no_new_migration(stores, scan.planned_read)
+    with stores.hot.transaction("query", dataset.name) as connection:
+        require_in_step(stores, connection, scan.planned_read)  # before the view is read, for a better message
         return is_view_current(stores, connection, dataset, layout, in_warm=True)

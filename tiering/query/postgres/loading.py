@@ -14,12 +14,11 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.integrity import require_reconciled_read
-from tiering.lifecycle.schema import read_layout
+from tiering.lifecycle.schema import read_layout, require_no_new_migration
 from tiering.model import Dataset
-from tiering.model.time_settings import TIERING_SQL, SqlSettings
+from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.query import tables
 from tiering.query.api import MEMORY_LIMIT, open_stored_view
-from tiering.query.defaults import report_value_changes
 from tiering.query.engine import Progress, single_threaded
 from tiering.query.fetching import count_access
 from tiering.query.kinds import TableScan
@@ -39,8 +38,7 @@ class QueryOptions:
 
     Attributes:
         temp_mb_max: The maximum total size of the temporary tables, in MB.
-        user_select: If Tiering has embedded a user's SQL in a larger statement, a SELECT with only the user's part. It
-            is used to decide whether to warn that `settings` differ from the database's settings.
+        times: The time zone and date style with which the statement is evaluated.
         aliases: Further names under which the statement reads datasets.
     """
 
@@ -49,8 +47,7 @@ class QueryOptions:
     progress: Progress = lambda *_: None
     memory_limit: str = MEMORY_LIMIT
     temp_mb_max: int = TEMP_MB_MAX
-    settings: SqlSettings = TIERING_SQL
-    user_select: str = ""
+    times: TimeSettings = TIERING_TIMES
     aliases: Mapping[str, Dataset] = field(default_factory=dict)
 
 
@@ -90,7 +87,7 @@ def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableSc
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name in used_names or c.name in dataset.key)
     if not used_names <= {column.name for column in columns}:
         raise errors.NotFound("query", dataset.name, "the table's columns have just changed", "Run the query again.")
-    # The rows in which a column's value is unknown must be seen, to warn of them.
+    # The rows in which a column's value is unknown must be seen, to refuse them.
     unknown_names = {column.name for column in columns if column.unknown_until}
     scan = TableScan(
         dataset,
@@ -116,9 +113,9 @@ def open_source(
     taken.
     """
     scan = plan_scan(stores, need, options)
+    require_no_new_migration(stores, scan.planned_read)
     with (
         open_stored_view(stores, scan, is_fetched=False, memory_limit=options.memory_limit) as engine,
-        report_value_changes(stores, scan),
         single_threaded(engine),
     ):
         units = scan.load_rows(engine, stores, snapshot, options.progress)
@@ -134,7 +131,7 @@ def load_tables(sources: Sequence[RowSource], temp_mb_max: int) -> None:
             cause = f"the rows to load need more than {temp_mb_max:,} MB of temporary tables"
             hint = (
                 f"Limit {dataset.time_column} to a shorter range, or use fewer columns. In `tiering query`, you "
-                "can also raise --max-temp-mb, or use `--engine duckdb`, which has no such limit."
+                "can also raise --max-temp-mb, or use DuckDB's SQL with `--engine duckdb`, which has no such limit."
             )
             raise errors.PermanentError("query", dataset.name, cause, hint)
 

@@ -1,80 +1,73 @@
-"""An fsspec file system that lets DuckDB read Parquet files through Tiering's own client of the store.
-
-It is used if DuckDB's own S3 client, the extension httpfs, is not installed. It is also used with temporary
-credentials, because httpfs cannot renew them during a long query, for Azure, and for a lake that a drill has
-restored to a directory.
-"""
+"""An fsspec file system through which DuckDB reads the lake. It has only the files that were added to it."""
 
 from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from datetime import datetime
-from functools import cache
+from datetime import UTC, datetime
 from typing import Any
 
 from fsspec import AbstractFileSystem
 
 from tiering import errors
-from tiering.stores.ports import Bucket
+from tiering.lifecycle.integrity import BlockCache, CheckedFile
+from tiering.stores.ledger.object_checks import LiveObject
+from tiering.stores.opening import Stores
 
-
-@contextmanager
-def _as_connection_error(path: str) -> Iterator[None]:
-    """Re-raise a TieringError as a ConnectionError whose message is JSON, which `duck.map_errors` reads.
-
-    DuckDB passes on only the text of an exception.
-    """
-    try:
-        yield
-    except errors.TieringError as exc:
-        failure = {"kind": type(exc).__name__, "cause": f"HTTP request for '{path}': {exc.cause}", "hint": exc.hint}
-        raise ConnectionError(json.dumps(failure)) from exc
+_WRITTEN_AT = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
-    """A read-only fsspec file system for one bucket. Objects never change, so their sizes are cached."""
+    """A read-only file system of `CheckedFile`s, for the URLs of one scheme."""
 
     cachable = False
 
-    def __init__(self, objects: Bucket) -> None:
+    def __init__(self, protocol: str) -> None:
         super().__init__()
-        self.protocol = objects.location("").partition(":")[0]
-        self._objects = objects
-        self._stat = cache(objects.stat)
+        self.protocol = protocol
+        self._files: dict[str, CheckedFile] = {}
+        self._cache = BlockCache()
+
+    def add(self, stores: Stores, file: LiveObject) -> None:
+        """Make a lake file readable."""
+        self._files[file.location] = CheckedFile(stores, file, self._cache)
+
+    def clear(self) -> None:
+        """Forget all files, and their cached bytes."""
+        self._files = {}
+        self._cache = BlockCache()
 
     def glob(self, path: str, **_: Any) -> list[str]:
         """Return `[path]` without expanding wildcards, because queries always list their files explicitly."""
         return [path]
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
-        """Return an S3 object's size and modification time, in the format that fsspec expects."""
-        with _as_connection_error(path):
-            stat = self._stat(self._objects.key(path))
-        return {"name": path, "type": "file", "size": stat.size, "modified": stat.modified_at}
+        """Return a file's recorded size, in the format that fsspec expects."""
+        return {"name": path, "type": "file", "size": self._find(path).size}
 
-    def modified(self, path: str) -> datetime:
-        """Return when an object was written."""
-        modified_at: datetime = self.info(path)["modified"]
-        return modified_at
+    def modified(self, path: str) -> datetime:  # noqa: ARG002
+        """Return a fixed time, because a lake file never changes."""
+        return _WRITTEN_AT
 
     def open(self, path: str, *_: Any, **__: Any) -> _OpenObject:
-        """Open an object for reading."""
-        return _OpenObject(self._objects, path, self.info(path)["size"])
+        """Open a file for reading."""
+        return _OpenObject(self._find(path), path)
+
+    def _find(self, path: str) -> CheckedFile:
+        if path not in self._files:
+            raise FileNotFoundError(path)
+        return self._files[path]
 
 
 class _OpenObject:
-    """An S3 object opened for reading, with a separate file position for each thread.
+    """A file opened for reading, with a separate position for each thread.
 
     DuckDB's threads may share a handle, and each seeks before it reads.
     """
 
-    def __init__(self, objects: Bucket, path: str, size: int) -> None:
-        self._objects = objects
+    def __init__(self, file: CheckedFile, path: str) -> None:
+        self._file = file
         self._path = path
-        self._size = size
         self._positions: dict[int, int] = {}
 
     def seek(self, position: int) -> None:
@@ -85,8 +78,12 @@ class _OpenObject:
 
     def read(self, length: int) -> bytes:
         begin = self.tell()
-        with _as_connection_error(self._path):
-            data = self._objects.read_range(self._objects.key(self._path), begin, min(begin + length, self._size))
+        try:
+            data = self._file.read(begin, begin + length)
+        except errors.TieringError as exc:
+            # DuckDB passes on only the text of an exception, from which `duck.map_errors` builds the error again.
+            cause = exc.cause if self._path in exc.cause else f"{self._path}: {exc.cause}"
+            raise ConnectionError(json.dumps({"kind": type(exc).__name__, "cause": cause, "hint": exc.hint})) from exc
         self.seek(begin + len(data))
         return data
 

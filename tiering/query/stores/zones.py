@@ -56,7 +56,7 @@ def _sample_duckdb(zone: str) -> dict[int, int]:
     """Return DuckDB's offsets in seconds, by Unix time. The result is empty if DuckDB does not know the zone."""
     begin, end = (int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) for year in ZONE_YEARS)
     offsets: dict[int, int] = {}
-    with duck.duckdb_connection(None, threads=1) as engine:
+    with duck.duckdb_connection(threads=1) as engine:
         seconds = list(range(begin, end, _WEEK_SECONDS))
         spans = list(zip(seconds, seconds[1:], strict=False))
         while seconds:

@@ -40,7 +40,7 @@ def columns_from_footers(
     dropped = [column for column in by_id.values() if not column.is_live]
     for attnum, name, pg_type in hot_columns:
         if name not in newest_ids:
-            bare_type = without_schema(pg_type)  # as in the files of releases up to 0.4.0
+            bare_type = without_schema(pg_type)  # a type may have moved to another schema
             candidates = [old.name for old in dropped if is_compatible_type(without_schema(old.pg_type), bare_type)]
             _require_new_column(dataset, name, candidates)
             field_id = max(by_id) + 1

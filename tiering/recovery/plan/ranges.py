@@ -71,9 +71,28 @@ def _plan_copy(facts: RangeFacts, target: Version | None) -> RangePlan:
         plan = RangePlan(Step.TAKE_FILE, key, doubt=Doubt.UNRECORDED if positions.is_complete else None)
     elif target and target.place.has_rows:
         plan = replace(_plan_rows(facts, target), place=target.place)
+        if positions.is_rebuilding and target.token not in facts.recorded:
+            plan = _add_undone_deletes(facts, target, plan)
     else:
         plan = _plan_no_rows(facts, target)
     return plan if positions.is_complete else _add_unrecorded_moves(facts, plan, last_id)
+
+
+def _add_undone_deletes(facts: RangeFacts, target: Version, plan: RangePlan) -> RangePlan:
+    """Change the plan for a lost hot tier, if the undo of a delete had put rows there that no move has taken since."""
+    undone_ids: set[int] = set()
+    for version in reversed(facts.history.chain(target)):
+        if version in facts.history.steps(target) and version.cause in INTAKES:
+            break
+        if version.cause is Cause.UNDO_DELETE:
+            undone_ids.add(version.move_id)
+    if not undone_ids:
+        return plan
+    for base, steps in _list_bases(facts, target):
+        has_the_rows = base is not None and {step.move_id for step in steps} == undone_ids
+        if base and has_the_rows and (key := _find_exact_file(facts, base)):
+            return RangePlan(Step.TAKE_FILE, key, doubt=Doubt.WAS_HOT)
+    return replace(plan, doubt=plan.doubt or Doubt.RETURN_LOST)
 
 
 def _find_unrecorded_file(facts: RangeFacts, target: Version | None) -> tuple[str, int] | None:
@@ -81,7 +100,7 @@ def _find_unrecorded_file(facts: RangeFacts, target: Version | None) -> tuple[st
     recorded_keys = {version.key for version in facts.history.versions}
     last_id = _last_move_id(facts, target)
     for key, move_id in facts.unknown_files:
-        # The files of the first releases have no move ID.
+        # A file in deep archive, or one that was extracted from a compacted file, has no move ID.
         is_later = move_id > last_id or (move_id == 0 and target == facts.head)
         if is_later and key not in recorded_keys:
             return key, move_id

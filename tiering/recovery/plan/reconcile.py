@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from tiering.model import Dataset, StorageClass, Unit
 from tiering.model.trash_name import SHORT_TAG, read_short_tag
 from tiering.model.versions import INTAKES, Cause, Version
-from tiering.policy.spans import due_time, unit_bounds
+from tiering.policy.spans import unit_bounds
 
 _SLUG = r"(\d{8}(?:t\d\d)?)"
 _KEY = re.compile(rf"lake/[^/]+/year=\d+/(?:month=\d\d/)?{_SLUG}-g(\d+)-([0-9a-f]{{16}})\.parquet")
@@ -112,9 +112,3 @@ def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, i
         if name in in_ledger and names.get(number, name) not in (name, f"{name[:50]}_f{number}"):
             return name
     return None
-
-
-def is_past_retention(dataset: Dataset, unit: Unit, now: datetime) -> bool:
-    """Return whether a time range's retention period has ended, so that missing rows count as expired, not lost."""
-    ends = due_time(unit.end, dataset.policy.retention) if dataset.policy.retention else None
-    return ends is not None and ends <= now

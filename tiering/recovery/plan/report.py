@@ -62,7 +62,7 @@ ACTIONS = {
     "lost_table": "A table or view is not in the backup. Check the backup user's privileges, and back up again.",
     "lost_index": "An index is missing, so queries would be slow. Check the backup's verification.",
     "lost_collection": "A collection is not in the backup. Check the backup user's privileges, and back up again.",
-    "ttl_deletion": "A TTL index deletes restored documents. Drop the TTL index, or restore with expiry disabled.",
+    "ttl_deletion": "A TTL index deletes restored documents. Drop the TTL index, or recover to a time without it.",
     "missing_object": (
         "A file of moved rows is missing from the restored S3 bucket. Run `tiering scrub`, and then `tiering "
         "backup lake`."

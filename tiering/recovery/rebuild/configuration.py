@@ -22,7 +22,8 @@ from tiering.backup import (
     snapshot_path_of,
     without_variables,
 )
-from tiering.embedded import StackState, env_line, inherited_environment, write_private
+from tiering.config.env_file import write_env_file
+from tiering.embedded import StackState, env_line, inherited_environment
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, StoreName
 from tiering.model.buckets import is_azure
@@ -207,7 +208,7 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
     new_values.update((APP_DATA, step.destination) for step in plan.steps if step.store is StoreName.APPLICATION_DATA)
 
     sections = dict.fromkeys(text.strip("\n") for text in (old_text, without_variables(local_text, is_of_old_machine)))
-    write_private(
+    write_env_file(
         ENV_FILE, "\n".join([*filter(None, sections), *(env_line(*item) for item in new_values.items())]) + "\n"
     )
 

@@ -91,7 +91,7 @@ class _RebuildJournal:
     is_restored: bool = False
     reconciled: Reconciled | None = None
     backups: dict[str, str] = field(default_factory=dict)
-    with_sessions: bool = True
+    with_sessions: bool = False
 
     def save(self, directory: Path) -> None:
         write_restore_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
@@ -111,7 +111,7 @@ def open_machine(directory: Path, report: Report, timeline: int | None = None, c
     external = find_given_services(directory) | ({"s3"} if kit.lake else set())
     catalogue = open_catalogue(kit, for_transfer=True)
     machine = RebuildMachine(directory.resolve(), kit, catalogue, external, report, timeline, cluster)
-    # Sessions that an interrupted rebuild was to leave out must not return because its rerun lacks the option.
+    # An interrupted rebuild continues with its choice about sessions, even if its rerun lacks the option.
     journal = _RebuildJournal.load(machine.directory)
     return replace(machine, with_sessions=journal.with_sessions) if journal else machine
 

@@ -89,7 +89,7 @@ class RebuildMachine:
     timeline: int | None = None
     cluster: str = ""
     cutoff: datetime | None = None
-    with_sessions: bool = True
+    with_sessions: bool = False
 
     @cached_property
     def restorable_catalogue(self) -> Catalogue:

@@ -33,6 +33,7 @@ from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
 from tiering.recovery.reconcile.history import read_outside_history
+from tiering.recovery.reconcile.outcome import OutcomeCheck
 from tiering.recovery.reconcile.steps import record_outcomes
 from tiering.recovery.reconcile.survey import RangeSurvey
 from tiering.recovery.reconcile.tables import TableReconcileRun
@@ -40,6 +41,8 @@ from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.objects import relocate_lake
 from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.ledger.takeover import restart_moves
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.ledger.versions import AGREEMENT_ACTION, read_ended_terms, read_term
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -71,7 +74,7 @@ def run_reconciliation(
     """Correct Tiering's metadata to match the stored data after a restore, and let data moves run again.
 
     Legal holds and erasures that the restore undid are applied again. If the data already agrees with the metadata,
-    nothing is written.
+    nothing is changed. In either case, the outcome is then compared with the recorded history.
 
     If a time range on S3 has lost some or all of its rows, its metadata is left unchanged, so that queries over it
     fail. That lasts until its file is restored, or until `accept_loss` accepts the remaining rows.
@@ -97,6 +100,10 @@ def run_reconciliation(
             repairs, losses = _repair_datasets(stores, now, actor, divergences, True, accept_loss, progress)
             repairs += _as_repairs(reapply_holds(stores, actor, dry_run=True))
             repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
+            if not divergences and not repairs:
+                losses += OutcomeCheck(stores, _moving_datasets(stores), (), now).find_losses(losses)
+                if not dry_run:
+                    _record_agreement(stores, actor)
             if dry_run or not repairs:
                 unrepaired_datasets = {repair.dataset for repair in repairs}
                 losses += platform.reconcile(stores, now, dry_run=dry_run, unrepaired_datasets=unrepaired_datasets)
@@ -105,7 +112,9 @@ def run_reconciliation(
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
         hold_repairs = _as_repairs(reapply_holds(stores, actor))
+        check = OutcomeCheck(stores, _moving_datasets(stores), divergences, now, actor)
         repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
+        losses += check.find_losses(losses)
         repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
         losses += platform.reconcile(stores, now, dry_run=False)
         result = Reconciled(texts, tuple(repairs), tuple(losses))
@@ -128,6 +137,14 @@ def _require_owner(stores: Stores, *, dry_run: bool) -> None:
 def _is_installed(stores: Stores) -> bool:
     with stores.warm.transaction("find", "the ledger", read_only=True) as connection:
         return is_ledger_installed(connection)
+
+
+def _record_agreement(stores: Stores, actor: str) -> None:
+    """Record that a failover has left nothing to repair, so that a file of the replaced primary is never taken."""
+    with stores.warm.transaction("record", "the reconciliation") as connection:
+        term = read_term(connection)
+        if term > max(1, read_ended_terms(connection).stop):
+            append_audit(connection, actor, AGREEMENT_ACTION, "", None, {"term": term})
 
 
 def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:

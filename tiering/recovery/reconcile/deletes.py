@@ -56,7 +56,7 @@ def describe_revived_delete(number: int, name: str = "delete") -> str:
 
 def _repeat_or_report(run: ReconcileRun, move: MoveRecord, has_older_hot_rows: bool) -> None:
     number = move.correction.number
-    noun = "conversion" if move.kind is MoveKind.CONVERT else move.kind.name.lower()
+    noun = "conversion" if move.kind is MoveKind.CONVERT else move.kind.value
     name = f"{noun} {number}"
     is_done = False  # a conversion saves no rows from which it could be repeated
     try:

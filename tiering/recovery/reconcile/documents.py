@@ -53,6 +53,7 @@ from tiering.stores.ledger.records import MoveRecord, TrashRecord, TrashStore, U
 from tiering.stores.ledger.time_formats import put_format
 from tiering.stores.ledger.trash import forget_trash
 from tiering.stores.mongo.move_journal import forget_entries
+from tiering.stores.mongo.write_records import forget_greatest_id
 from tiering.stores.opening import Stores
 
 
@@ -107,6 +108,7 @@ class DocumentReconcileRun(ReconcileRun):
         if self.found and not self.dry_run:
             # Moves that the ledger has lost may have invalidated both journals.
             forget_journal(self.stores.hot_documents)
+            forget_greatest_id(self.stores.hot_documents, self.dataset.hot_collection)
             forget_entries([self.stores.hot_documents, self.stores.warm_documents])
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
@@ -190,7 +192,7 @@ def _insert_removed_versions(run: ReconcileRun, item: TrashRecord) -> bool:
     if place is None:
         return False
     hot = hot_collection(run.stores, run.dataset)
-    finder = ConflictFinder(run.stores, replace(run.dataset, late="complete"))  # with `replace`, it would not search
+    finder = ConflictFinder(run.stores, replace(run.dataset, late="accept"))  # with `replace`, it would not search
     for batch in place.documents.read_matching(place.collection, {}):
         moved_keys = set[bytes]().union(*finder.find_moved(document_keys(batch)))
         if len(missing_documents := without_ids(batch, moved_keys)):

@@ -51,11 +51,14 @@ def as_record(lake_object: LakeObject) -> UnitRecord:
 def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | None:
     """Return `lake_object` with the details from its Parquet footer, or None if the file is unreadable.
 
-    A file in deep archive is returned unchanged.
+    A file in deep archive is returned unchanged. A footer has no checksum, so the whole file is checked.
     """
+    objects = run.stores.objects
+    key = run.stores.key(lake_object.location)
     try:
-        with run.stores.objects.open(run.stores.key(lake_object.location)) as file:
+        with objects.open(key) as file:
             footer, row_count = read_footer(file)
+        _require_named_hash(key, lake_object.location, objects.digest(key))
     except errors.InDeepArchive:
         return lake_object
     except (errors.CorruptCopy, errors.NotFound) as exc:
@@ -77,6 +80,13 @@ def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | 
     return replace(lake_object, unit=footer.unit, move_id=footer.move_id, row_count=row_count, columns=footer.columns)
 
 
+def _require_named_hash(key: str, location: str, sha256: str) -> None:
+    # The ledger has no hash for an unknown object, so the part of the hash in its key is the only reference.
+    if not key_matches_hash(key, sha256):
+        cause = "the object's contents do not match the hash in its name, so the object is damaged"
+        raise errors.CorruptCopy("take back", location, cause)
+
+
 def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | None:
     """Read a whole Parquet file, and return a metadata record for it with its checksums, or None if it is damaged.
 
@@ -86,13 +96,7 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
     try:
         with open_lake_file(run.stores, as_record(lake_object)) as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[call-overload]
-            # The ledger has no hash for an unknown object, so the part of the hash in its key is the only reference.
-            if not key_matches_hash(run.stores.key(lake_object.location), sha256):
-                raise errors.CorruptCopy(
-                    "take back",
-                    lake_object.location,
-                    "the object's contents do not match the hash in its name, so the object is damaged",
-                )
+            _require_named_hash(run.stores.key(lake_object.location), lake_object.location, sha256)
             file.seek(0)
             run.reserve_columns(lake_object, file)
             columns = compared_columns(run.dataset, columns_in_file(file, run.stored_columns()))

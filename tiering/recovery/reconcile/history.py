@@ -9,11 +9,11 @@ from datetime import datetime
 
 from tiering.lifecycle import list_version_copies, read_version_copies
 from tiering.lifecycle.integrity import read_newest_marks
-from tiering.lifecycle.plan import LAKE
+from tiering.lifecycle.plan import LAKE, NEW_LEDGER
 from tiering.model.marks import VERSIONS_PER_MARK, Divergence, DivergenceKind, Mark
 from tiering.model.versions import Version
 from tiering.recovery.plan.range_facts import Positions
-from tiering.stores.ledger.marks import known_tokens
+from tiering.stores.ledger.marks import is_ledger_unused, known_tokens
 from tiering.stores.ledger.versions import has_version, read_ended_terms
 from tiering.stores.opening import Stores
 
@@ -27,6 +27,8 @@ class OutsideHistory:
         ahead, behind: The stores that have marks which the ledger lacks, and those that lack the ledger's marks.
         versions: The versions that the ledger may lack, by dataset and start of time range.
         complete_stores: The stores for which every version before their mark is known.
+        ended_terms: See `Positions`.
+        is_ledger_new: Whether the ledger was created after the bucket had been used.
     """
 
     marks: Mapping[str, Mark] = field(default_factory=dict)
@@ -35,6 +37,12 @@ class OutsideHistory:
     versions: Mapping[str, Mapping[datetime, Sequence[Version]]] = field(default_factory=dict)
     complete_stores: frozenset[str] = frozenset()
     ended_terms: range = range(0)
+    is_ledger_new: bool = False
+
+    @property
+    def has_predecessor(self) -> bool:
+        """Whether another ledger had the bucket before this one, so that a dataset may have no records here yet."""
+        return self.ended_terms.start > 0
 
     def leading_store(self, databases: Sequence[str], *, is_ledger_new: bool) -> str | None:
         """Return the store that says how far a dataset's history has come, or None if the ledger does."""
@@ -92,4 +100,6 @@ def read_outside_history(stores: Stores, divergences: Sequence[Divergence]) -> O
         versions[version.dataset][version.begin].append(version)
     ahead = frozenset(found.store for found in divergences if found.kind is DivergenceKind.AHEAD)
     behind = frozenset(found.store for found in divergences if found.kind is DivergenceKind.BEHIND)
-    return OutsideHistory(marks, ahead, behind, versions, frozenset(complete_stores), ended_terms)
+    is_new = any(found.token == NEW_LEDGER.token for found in divergences)
+    is_new = is_new or (LAKE in ahead and is_ledger_unused(stores.warm))
+    return OutsideHistory(marks, ahead, behind, versions, frozenset(complete_stores), ended_terms, is_new)

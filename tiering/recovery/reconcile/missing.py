@@ -117,7 +117,9 @@ def compare_row_counts(survey: RangeSurvey, found_rows: int) -> None:
     `found_rows` is the number of moved rows that are accounted for. Rows that were counted twice can hide a loss.
     """
     run = survey.run
-    if survey.mark is None or survey.positions.is_complete:
+    # A rebuild takes each file whole. Otherwise a baseline is rebuilt from whatever saved rows are left.
+    has_lost_baseline = survey.has_lost_baseline and not survey.positions.is_rebuilding
+    if survey.mark is None or (survey.positions.is_complete and not has_lost_baseline):
         return
     own_losses = [loss for loss in run.losses if loss.dataset == run.dataset.name]
     reported = sum(loss.row_count for loss in own_losses if not loss.is_substitution)

@@ -17,12 +17,15 @@ from typing import IO, ClassVar
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import kind_of, read_holds
+from tiering.lifecycle.plan import is_past_retention
+from tiering.lifecycle.planning import read_expiry_reference, survey_dataset
 from tiering.model import Column, Dataset, Tier, Unit
 from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Repair
+from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 from tiering.model.versions import Cause, Change, RangeHistory
-from tiering.recovery.plan.reconcile import LakeObject, is_past_retention
+from tiering.recovery.plan.reconcile import LakeObject
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.reconciliation import ever_trashed, first_sources, unreported_audit_rows
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, TrashStore, UnitRecord
@@ -150,9 +153,17 @@ class ReconcileRun(ABC):
 
     def has_expired(self, unit: Unit) -> bool:
         """Return whether a time range's retention period has ended, and no legal hold protects its rows."""
-        if not is_past_retention(self.dataset, unit, self.now):
+        # No reference is later than the clock, so most ranges need no survey.
+        if not is_past_retention(self.dataset, unit, on_clock(self.dataset, self.now)):
+            return False
+        if not is_past_retention(self.dataset, unit, self._expiry_reference):
             return False
         return not read_holds(self.stores, self.dataset).reason_for(unit)
+
+    @cached_property
+    def _expiry_reference(self) -> datetime | None:
+        root = self.dataset.root
+        return read_expiry_reference(self.stores, root, *survey_dataset(self.stores, root), self.now)
 
     @cached_property
     def units_with_trash(self) -> set[datetime]:

@@ -22,14 +22,14 @@ _DOUBTS = {
     "this many rows differ",
     Doubt.LATER_ROWS: "these rows were written after the restored time. They are kept, because their Parquet file is "
     "their only copy",
-    Doubt.WAS_HOT: "this time range was in the hot tier, which is lost. Its last Parquet file is used, "
+    Doubt.WAS_HOT: "rows of this time range were in the hot tier, which is lost. Their last Parquet file is used, "
     "and lacks what the application has changed since",
     Doubt.WAS_EXPIRED: "these rows had expired or were discarded. They are back, because the policy keeps them",
     Doubt.UNRECORDED: "this time range was changed, and the record of that change is lost, so it may have deleted rows "
     "or old values again",
     Doubt.STALE: "the restored warm collection has old documents of this time range, which may have been deleted or "
     "changed before the restored time",
-    Doubt.RETURN_LOST: "rows of this time range had been given back to the hot tier, and its restore has lost them",
+    Doubt.RETURN_LOST: "rows of this time range had been given back to the hot tier, which no longer has them",
     Doubt.RETURN_MOVED: "this time range returned to the hot tier and moved again after the restored time, so it has "
     "the changes that the application made in between",
     Doubt.RETURN_INEXACT: "this time range may have rows again that were written after the restored time, and deleted "

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from tiering.lifecycle import preview_rescue
 from tiering.lifecycle.integrity import stores_of
-from tiering.lifecycle.plan import NEW_LEDGER, has_deleted_rows, has_updated_rows
+from tiering.lifecycle.plan import LAKE, has_deleted_rows, has_updated_rows
 from tiering.model import Form, Tier, Unit
 from tiering.model.marks import Mark
 from tiering.model.versions import Cause, Place, RangeHistory, Version
@@ -48,7 +48,7 @@ class RangeSurvey:
         self._saved = run.list_unknown_saved_rows()
 
         databases = stores_of(run.stores, run.dataset)
-        leader = outside.leading_store(sorted(databases), is_ledger_new=self._is_ledger_new())
+        leader = outside.leading_store(sorted(databases), is_ledger_new=self._is_ledger_new(outside))
         self.mark: Mark | None = outside.marks.get(leader) if leader and leader in outside.ahead else None
         self.positions: Positions = outside.positions(run.hot_store, run.warm_store, leader)
         if self.mark and self.positions.is_rebuilding:
@@ -82,6 +82,15 @@ class RangeSurvey:
             return record.unit
         versions = self._recorded.get(begin) or self._outside.get(begin)
         return Unit(dataset.name, begin, versions[0].end if versions else unit_bounds(begin, dataset.unit)[1])
+
+    @property
+    def has_lost_baseline(self) -> bool:
+        """Whether the stores know of a baseline that the ledger lacks. Nothing lists the moves that led to it."""
+        for begin, versions in self._outside.items():
+            recorded_ids = {version.step_id for version in self._recorded[begin]}
+            if any(version.cause is Cause.BASELINE and version.step_id not in recorded_ids for version in versions):
+                return True
+        return False
 
     def plan(self, begin: datetime) -> RangePlan:
         """Plan the repair of the time range that starts at `begin`."""
@@ -161,10 +170,11 @@ class RangeSurvey:
                 return Rescue.OLDER_ROWS
         return Rescue.SAME_ROWS
 
-    def _is_ledger_new(self) -> bool:
+    def _is_ledger_new(self, outside: OutsideHistory) -> bool:
         """Return whether the ledger was installed after the bucket's files were written, and not restored."""
-        if any(divergence.token == NEW_LEDGER.token for divergence in self.run.found):
-            return True
+        # Times are only a last resort: the first record of an old ledger may be the failover that came after a file.
+        if outside.is_ledger_new or (LAKE in outside.marks and not outside.has_predecessor):
+            return outside.is_ledger_new
         written_at = self.objects.newest_unknown_time()
         if written_at is None and not (self.run.found and self._outside):
             return False

@@ -47,6 +47,7 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import map_errors
 from tiering.stores.postgres.late_rows import return_rows
 from tiering.stores.postgres.rows.children import count_child_rows
+from tiering.upgrade.readers.released_history import select_late_ranges
 
 
 class TableReconcileRun(ReconcileRun):
@@ -199,8 +200,8 @@ class TableReconcileRun(ReconcileRun):
 def _resolve_overlaps(run: ReconcileRun) -> None:
     """Resolve overlapping time ranges, by queueing the newer range's rows to be merged into the older range.
 
-    Earlier releases created such overlaps. They put rows that arrived after a move into UTC-aligned time ranges, even
-    if the existing ranges had other bounds.
+    A hot database that is restored to a time before an edit of the policy's `unit` has partitions with other bounds
+    than the moved ranges.
     """
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
@@ -215,23 +216,21 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
         run.forget_open_move(Unit(name, *bounds))
     _convert_to_late_rows(run, {begin for begin, _ in strays})
 
-    for bounds in sorted({bounds for pair in find_overlaps(units) for bounds in pair}):
-        # Of two overlapping units, the one on the UTC grid is the one that was created for late rows.
-        if bounds == unit_bounds(bounds[0], run.dataset.unit):
-            record = units[bounds]
-            if record.tier is not Tier.EXPIRED and not run.dry_run:
-                columns = read_layout(run.stores, run.dataset).live
-                with closing(run.stores.hot.connect("reconcile")) as hot, map_errors("reconcile", record.unit.name):
-                    _return_rows(run, hot, copy_rows(run.stores, hot, run.dataset, record, run.now), columns)
-                    hot.commit()
-            # The hot database commits first. After a crash in between, the rows are in both places and none is lost.
-            run.replace_unit(
-                record.unit,
-                None,
-                "its rows became late rows (rows that wait to be merged with the moved rows), because it "
-                "overlapped an older time range",
-                Change(Cause.REPLACE),
-            )
+    for bounds in select_late_ranges(find_overlaps(units), lambda at: unit_bounds(at, run.dataset.unit)):
+        record = units[bounds]
+        if record.tier is not Tier.EXPIRED and not run.dry_run:
+            columns = read_layout(run.stores, run.dataset).live
+            with closing(run.stores.hot.connect("reconcile")) as hot, map_errors("reconcile", record.unit.name):
+                _return_rows(run, hot, copy_rows(run.stores, hot, run.dataset, record, run.now), columns)
+                hot.commit()
+        # The hot database commits first. After a crash in between, the rows are in both places and none is lost.
+        run.replace_unit(
+            record.unit,
+            None,
+            "its rows became late rows (rows that wait to be merged with the moved rows), because it "
+            "overlapped an older time range",
+            Change(Cause.REPLACE),
+        )
 
 
 def _drop_copy(survey: RangeSurvey, begin: datetime, plan: RangePlan) -> None:

@@ -22,6 +22,7 @@ from tiering.stores.bson.subjects import values_at
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import Replacement, binary_collation, same_document_filter
+from tiering.stores.mongo.validator import has_own_validator, require_valid, without_own_validator
 
 BATCH_DOCUMENTS = 1000
 BATCH_BYTES = 4 << 20
@@ -162,7 +163,7 @@ def create_collection(
     """Create an empty collection with these options and indexes, dropping any leftover of an interrupted repair."""
     hot.drop(collection)
     with map_errors("create", collection):
-        hot.database.command({"create": collection, **options})
+        hot.database.command({"create": collection, **without_own_validator(options)})
         for index in indexes:
             if index["name"] != "_id_" and not index.get("clustered"):
                 # An index that is listed without a collation would otherwise get the collection's.
@@ -192,7 +193,10 @@ def replace_document(hot: MongoDatabase, collection: str, key: bytes, today: byt
     )
     hot.pace(collection, 1, len(document))
     with map_errors("repair", collection):  # unlike those of `replace_one`, a bulk's errors are mapped without values
-        return bool(hot.writable_collection(collection).bulk_write([write]).matched_count)
+        target = hot.writable_collection(collection)
+        if bypasses := has_own_validator(hot, collection):
+            require_valid(hot, collection, RawBatch.from_documents([document]))
+        return bool(target.bulk_write([write], bypass_document_validation=bypasses).matched_count)
 
 
 def is_refusal(error: errors.PermanentError) -> bool:

@@ -9,6 +9,9 @@ from tiering.model import Column, Dataset, Field, Kind
 from tiering.stores.bson import decimals
 
 ID_COLUMN = "_id"
+ARRAYS_FOOTER = {"tiering.marks_arrays": "true"}
+"""The footer entry of a file whose `_exact` column shows each array on the path of a field."""
+
 RAW_COLUMN = "_raw"
 MD5_COLUMN = "_md5"
 """The MD5 of a document's raw bytes, provided for queries that refer to this column.

@@ -1,7 +1,7 @@
 """Apply the updates in MongoDB's oplog to raw BSON documents, keeping untouched fields byte for byte.
 
 Two update formats are supported. MongoDB 5 and later log deltas (`{u, i, d, s<field>}`). MongoDB up to 4.4 logs dotted
-paths (`$set`, `$unset`). SecantusDB, a MongoDB-compatible server, also logs dotted paths (`updatedFields`).
+paths (`$set`, `$unset`).
 
 An update to a path that does not exist is not an error. Documents keep changing while a dump is taken, so a dumped
 document may be newer than the first oplog entries that are replayed on it. Any field that these early entries cannot
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from tiering.errors import CorruptCopy
 from tiering.stores.hints import DAMAGED_DATA_HINT, FAULT_HINT
@@ -37,6 +36,7 @@ _FIXED_SIZES = {1: 8, 6: 0, 7: 12, 8: 1, 9: 8, 10: 0, 16: 4, 17: 8, 18: 8, 19: 1
 _LENGTH_FIRST = {2: 4, 3: 0, 4: 0, 5: 5, 12: 16, 13: 4, 14: 4, 15: 0}
 _NULL: Element = bytes([NULL])
 _EMPTY_DOCUMENT: Element = bytes([DOCUMENT, 5, 0, 0, 0, 0])
+_BINARY_HEAD_BYTES = 6  # the type, the length and the subtype
 _PADDING_MAX = 1_500_001  # MongoDB's own limit
 
 
@@ -91,14 +91,13 @@ def decode_integer(element: Element) -> int:
     return int.from_bytes(element[1:], "little", signed=True) if element[0] in (INT32, INT64, BOOL) else 0
 
 
-def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False) -> bytes:
+def apply_update(document: bytes, update: Fields) -> bytes:
     """Apply one oplog update to a raw BSON document, and return the updated document.
 
     Args:
-        document: The document as it was before the update. With `may_be_newer`, it may be a later version.
+        document: The document as it was before the update, or a later version. In that case, the result is only correct
+            once all later oplog entries have been applied too.
         update: The oplog entry's `o` field, which holds either the changes or a complete replacement document.
-        may_be_newer: Whether the document may already include this update. If so, the result is only correct once all
-            later oplog entries have been applied too.
 
     Raises:
         CorruptCopy: The update has an unknown format.
@@ -106,10 +105,7 @@ def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False)
     if b"_id" in update:  # a replacement, whatever its other fields are called
         return join_fields(update)
     if b"diff" in update and b"$v" in update:
-        diff = split_fields(update[b"diff"][1:])
-        if b"updatedFields" in diff or b"removedFields" in diff:
-            return _apply_path_updates(document, diff, may_be_newer)
-        return join_fields(_apply_delta(split_fields(document), diff))
+        return join_fields(_apply_delta(split_fields(document), split_fields(update[b"diff"][1:])))
     if b"$set" in update or b"$unset" in update:
         return _apply_operators(document, update)
     if any(name.startswith(b"$") for name in update):
@@ -141,6 +137,10 @@ def _apply_delta(fields: Fields, diff: Fields) -> Fields:
                 if key == b"i":
                     fields.pop(name, None)  # removed and added again, so it moves to the end
                 fields[name] = new_value
+        elif key == b"b":
+            for name, patch in split_fields(value[1:]).items():
+                if name in fields:
+                    fields[name] = _patch_binary(fields[name], split_fields(patch[1:]))
         elif key.startswith(b"s"):
             if key[1:] in fields:
                 fields[key[1:]] = _apply_nested_delta(fields[key[1:]], split_fields(value[1:]))
@@ -149,6 +149,16 @@ def _apply_delta(fields: Fields, diff: Fields) -> Fields:
                 "read oplog", key.decode(), "an update in the oplog uses an unknown delta format", FAULT_HINT
             )
     return fields
+
+
+def _patch_binary(element: Element, patch: Fields) -> Element:
+    """Replace a binary value from an offset on. MongoDB logs an insert into a time series collection this way."""
+    offset = decode_integer(patch[b"o"])
+    old_data = element[_BINARY_HEAD_BYTES:]
+    if element[0] != patch[b"d"][0] or offset > len(old_data):  # a later version of the document
+        return element
+    data = old_data[:offset] + patch[b"d"][_BINARY_HEAD_BYTES:]
+    return element[:1] + _INT.pack(len(data)) + element[_BINARY_HEAD_BYTES - 1 : _BINARY_HEAD_BYTES] + data
 
 
 def _apply_nested_delta(element: Element, diff: Fields) -> Element:
@@ -166,7 +176,7 @@ def _apply_nested_delta(element: Element, diff: Fields) -> Element:
             del values[decode_integer(value) :]
         elif key[:1] in (b"u", b"s") and key[1:].isdigit():
             index = int(key[1:])
-            _pad_array(values, index)
+            pad_array(values, index)
             values[index] = value if key[:1] == b"u" else _apply_nested_delta(values[index], split_fields(value[1:]))
     return build_array(values)
 
@@ -202,103 +212,14 @@ def _set_path(container: Element, path: bytes, value: Element | None) -> Element
     if index >= len(items):
         if value is None:
             return container
-        _pad_array(items, index)
+        pad_array(items, index)
         items[index] = _EMPTY_DOCUMENT
     items[index] = _set_path(items[index], rest, value) if is_nested else value or _NULL
     return build_array(items)
 
 
-def _apply_path_updates(document: bytes, diff: Fields, may_be_newer: bool) -> bytes:
-    editor = _PathEditor(may_be_newer)
-    root: Element = bytes([DOCUMENT]) + document
-    if b"updatedFields" in diff:
-        for path, value in split_fields(diff[b"updatedFields"][1:]).items():
-            root = editor.edit_path(root, path, value)
-    if b"removedFields" in diff:
-        for name in split_array(diff[b"removedFields"]):
-            root = editor.edit_path(root, decode_string(name).encode(), None)
-    if b"truncatedArrays" in diff:
-        for entry in split_array(diff[b"truncatedArrays"]):
-            truncation = split_fields(entry[1:])
-            root = editor.edit_path(
-                root, decode_string(truncation[b"field"]).encode(), None, decode_integer(truncation[b"newSize"])
-            )
-    return root[1:]
-
-
-@dataclass(frozen=True, slots=True)
-class _PathEditor:
-    """Sets, removes or truncates the BSON value at a dotted path, such as `items.0.price`.
-
-    A numeric part of the path is an index if its parent is an array, and a field name otherwise.
-    """
-
-    may_be_newer: bool
-
-    def edit_path(self, container: Element, path: bytes, value: Element | None, new_size: int | None = None) -> Element:
-        if container[0] == ARRAY:
-            return self._edit_array_item(container, path, value, new_size)
-        if container[0] != DOCUMENT:
-            return container
-        fields = split_fields(container[1:])
-        name, rest = _split_path(fields, path)
-        if rest:
-            fields[name] = self.edit_path(fields[name], rest, value, new_size)
-        elif new_size is not None:
-            if name in fields and fields[name][0] == ARRAY:
-                fields[name] = build_array(split_array(fields[name])[:new_size])
-        else:
-            if value is None:
-                fields.pop(name, None)
-            else:
-                fields[name] = value
-            if self.may_be_newer:
-                _remove_dotted_children(fields, name)
-        return bytes([DOCUMENT]) + join_fields(fields)
-
-    def _edit_array_item(self, container: Element, path: bytes, value: Element | None, new_size: int | None) -> Element:
-        head, _, rest = path.partition(b".")
-        if not head.isdigit():
-            return container
-        values = split_array(container)
-        index = int(head)
-        if rest:
-            if index < len(values):
-                values[index] = self.edit_path(values[index], rest, value, new_size)
-        elif new_size is not None:
-            if index < len(values) and values[index][0] == ARRAY:
-                values[index] = build_array(split_array(values[index])[:new_size])
-        else:
-            _pad_array(values, index)
-            values[index] = _NULL if value is None else value
-        return build_array(values)
-
-
-def _remove_dotted_children(fields: Fields, name: bytes) -> None:
-    """Remove stray fields whose names start with `name` followed by a dot.
-
-    Such a field can be left by replaying an oplog entry that is older than the document. This happens when the entry
-    sets a nested field whose parent is missing from the document.
-    """
-    for child in [child for child in fields if child.startswith(name + b".")]:
-        del fields[child]
-
-
-def _split_path(fields: Fields, path: bytes) -> tuple[bytes, bytes]:
-    """Split a dotted path into the name of an existing field and the rest of the path.
-
-    If no prefix of the path is an existing field, the whole path is taken as the name of a new field. This is correct
-    because an oplog entry names the topmost new field, and field names may contain dots.
-    """
-    offset = path.find(b".")
-    while offset >= 0:
-        if path[:offset] in fields:
-            return path[:offset], path[offset + 1 :]
-        offset = path.find(b".", offset + 1)
-    return path, b""
-
-
-def _pad_array(values: list[Element], index: int) -> None:
+def pad_array(values: list[Element], index: int) -> None:
+    """Extend an array with nulls until it has `index`; raise CorruptCopy if that is too large for MongoDB."""
     if index > _PADDING_MAX:
         raise CorruptCopy(
             "read oplog",

@@ -33,6 +33,8 @@ from tiering.stores.bson.columns import ID_COLUMN, document_columns
 from tiering.stores.bson.text import canonical_text, decode_value, format_id, relaxed_text
 from tiering.stores.hints import DAMAGED_DATA_HINT
 
+_ARRAY = 4
+_EMPTY_ARRAY_BYTES = 5
 _TIME_PATH_INDEX = 1
 """The index of the time field among the located paths."""
 
@@ -44,7 +46,9 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
         CorruptCopy: a document is malformed or has no `_id`.
     """
     columns = document_columns(dataset)
-    cells = locate_values(batch, [ID_COLUMN, time_field(dataset).name, *(field.path for field in dataset.fields)])
+    paths = [ID_COLUMN, time_field(dataset).name, *(field.path for field in dataset.fields)]
+    parents = [(field.name, parent) for field in dataset.fields for parent in _list_parents(field.path)]
+    cells = locate_values(batch, [*paths, *(parent for _, parent in parents)])
     arrays = [_id_array(batch, cells), _raw_array(batch)]
     exact: dict[int, dict[str, str]] = {}
     untyped: dict[str, int] = {}
@@ -61,8 +65,18 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
             untyped[column.name] = len(rows)
         for row in rows:
             exact.setdefault(row, {})[column.name] = relaxed_text(cells.element(batch, path, row))
+    # MongoDB follows a path into the elements of an array, so such a field is not missing.
+    for path, (name, _) in enumerate(parents, start=len(paths)):
+        is_array = (cells.kinds[path] == _ARRAY) & (cells.lengths[path] > _EMPTY_ARRAY_BYTES)
+        for row in np.flatnonzero(is_array).tolist():
+            exact.setdefault(row, {})[name] = relaxed_text(cells.element(batch, path, row))
     arrays.append(exact_array(exact, len(batch)))
     return pa.RecordBatch.from_arrays(arrays, schema=batch_schema(columns)), untyped
+
+
+def _list_parents(path: str) -> list[str]:
+    names = path.split(".")
+    return [".".join(names[:count]) for count in range(1, len(names))]
 
 
 def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:

@@ -18,17 +18,6 @@ from tiering.stores.bson.keys import DECIMAL
 _NUMBER_TYPES = {edit.INT32, edit.INT64, edit.DOUBLE, DECIMAL}
 
 
-def is_conflict(late: str, hot: bytes, moved: bytes) -> bool:
-    """Return whether a newly written document must not replace the version that was moved to another tier earlier.
-
-    `late` is the dataset's policy for such writes. "replace" always allows the replacement, and "refuse" forbids any
-    change. Any other value forbids the replacement if fields would be lost.
-    """
-    if late == "replace" or hot == moved:
-        return False
-    return late == "refuse" or next(missing_paths(hot, moved), None) is not None
-
-
 def missing_paths(hot: bytes, moved: bytes) -> Iterator[str]:
     """Yield the dotted paths of the fields that are in the moved document but not in the hot version.
 

@@ -173,7 +173,7 @@ class IcebergLake:
     def forbid_purge(self, dataset: str) -> None:
         """Stop other Iceberg engines from deleting the table's files, by setting `gc.enabled` to false.
 
-        This is needed for tables that an earlier release created without the property.
+        A new table has the property, but another engine can remove it.
         """
         table = self._load_table(dataset)
         if not NO_PURGE.items() <= table.properties.items():

@@ -25,6 +25,7 @@ from tiering.stores.postgres.partitions import (
     numbered_columns,
     regclass,
 )
+from tiering.upgrade.readers.ledgers import QUALIFIED_TYPE
 
 _TAG = "tiering field "
 
@@ -33,16 +34,13 @@ _MAY_READ_CONTROL = """SELECT has_function_privilege('pg_control_system()', 'EXE
                           AND has_function_privilege('pg_control_checkpoint()', 'EXECUTE')"""
 _control_readers: WeakSet[Connection] = WeakSet()
 
-# A recorded type with its present schema: it may have been moved, and releases up to 0.4.0 left out a schema that was
-# on the search_path. The warm table's column has the type itself. Without that table, the path decides as it did then.
+# A recorded type with its present schema, because it may have been moved. The warm table's column has the type itself.
 _PRESENT_TYPE = f"""coalesce(
     (SELECT present FROM pg_class w JOIN pg_attribute a ON attrelid = w.oid, {COLUMN_TYPE} present
      WHERE (relnamespace, relname) = (to_regnamespace('warm'), %(dataset)s) AND atttypid >= 16384  -- not built in
        AND col_description(w.oid, a.attnum) = '{_TAG}' || field_id
        AND regexp_replace(present, %(schema)s, '') = regexp_replace(c.pg_type, %(schema)s, '') LIMIT 1),
-    CASE WHEN c.pg_type !~ %(schema)s THEN (
-        SELECT nullif(typnamespace::regnamespace::text, 'pg_catalog') || '.' || c.pg_type FROM pg_type
-        WHERE oid = to_regtype(c.pg_type)) END,
+    {QUALIFIED_TYPE},
     c.pg_type)"""
 
 
@@ -125,7 +123,7 @@ def find_missing_types(connection: Connection, pg_types: Sequence[str]) -> set[s
 
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:
     """Return the recorded identity string of the application's table, and every column that the table has ever had."""
-    # Through JSON, so that a reader that may not migrate can use a ledger from before version 3.
+    # Through JSON, so that a reader that may not migrate can use a ledger that lacks some of these columns.
     rows = fetch(
         connection,
         f"""SELECT source, field_id, name, {_PRESENT_TYPE}, attnum, is_live, j ->> 'initial_default',

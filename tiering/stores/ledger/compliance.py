@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from tiering.stores.ledger.holds import HOLD_END
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
+from tiering.upgrade.readers.ledgers import HOLD_END
 
 
 @dataclass(frozen=True, slots=True)

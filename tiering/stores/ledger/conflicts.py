@@ -1,8 +1,8 @@
 """Store how many document conflicts each MongoDB collection has, and which conflicts a user has resolved.
 
 A conflict arises when a newly written document has the same `_id` as a document that was moved earlier, and must not
-overwrite it. Losing these records is safe, because conflicts are found by comparing the documents. In an older
-installation, the tables for these records may not exist yet. The functions run in the caller's transaction.
+overwrite it. Losing these records is safe, because conflicts are found by comparing the documents. The functions
+run in the caller's transaction.
 """
 
 from __future__ import annotations
@@ -22,6 +22,14 @@ def read_conflict_count(connection: Connection, dataset: str) -> int:
         return 0
     row = fetch_one(connection, "SELECT conflict_count FROM tiering.conflict_check WHERE dataset = %s", (dataset,))
     return int(row[0]) if row else 0
+
+
+def list_conflict_counts(connection: Connection) -> dict[str, int]:
+    """Return the number of conflicting documents of each dataset that had any at its last check."""
+    if not relation_exists(connection, "tiering.conflict_check"):
+        return {}
+    rows = fetch(connection, "SELECT dataset, conflict_count FROM tiering.conflict_check WHERE conflict_count > 0")
+    return {dataset: int(count) for dataset, count in rows}
 
 
 def put_conflict_count(connection: Connection, dataset: str, count: int, *, is_partial: bool = False) -> None:

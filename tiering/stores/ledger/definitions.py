@@ -37,8 +37,8 @@ def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dic
     """Read each dataset's recorded definition, which holds settings such as its table and time column.
 
     Return two dicts by dataset name. The first holds the definitions. The second holds the identity string of the
-    table, for datasets that have recorded columns but no definition. Definitions can be missing on a standby or a
-    restored server whose metadata is from an earlier release.
+    table, for datasets that have recorded columns but no definition. An installation that was interrupted leaves
+    such a dataset.
     """
     if not has_ledger_table(connection, "tiering.lake_column"):
         return {}, {}
@@ -66,10 +66,7 @@ def put_definition(connection: Connection, dataset: str, definition: Definition)
 
 
 def has_been_installed(connection: Connection, dataset: str) -> bool:
-    """Return whether a dataset has been installed, as shown by its recorded definition.
-
-    A recorded move counts too, because earlier releases did not record definitions.
-    """
+    """Return whether a dataset has been installed, as shown by its recorded definition or by a recorded move."""
     return any(
         fetch(connection, f"SELECT FROM {table} WHERE dataset = %s LIMIT 1", (dataset,))
         for table in ("tiering.dataset_definition", "tiering.move")

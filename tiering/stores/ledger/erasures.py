@@ -14,6 +14,7 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.ledger.compliance import ErasureRow
+from tiering.stores.ledger.unfinished import close_erasure_work
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
@@ -206,6 +207,7 @@ def close_erasure(database: Postgres, erasure_id: int, certificate: Mapping[str,
     trail.
     """
     with database.transaction("close", "erasure") as connection:
+        close_erasure_work(connection, erasure_id)  # a restore may have brought it back
         closed_count = execute(
             connection,
             """UPDATE tiering.erasure SET state = 'DONE', certificate = %s, closed_at = %s

@@ -8,9 +8,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model.holds import Hold
 from tiering.stores.postgres.connection import execute, fetch
-
-HOLD_END = "(to_jsonb(hold) ->> 'end_at')::timestamptz"
-"""The SQL for a legal hold's `end_at` column. It gives NULL if an older schema version lacks the column."""
+from tiering.upgrade.readers.ledgers import HOLD_END
 
 
 def lock_holds(connection: Connection) -> None:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.ledger.definitions import has_been_installed
+from tiering.model.definition import Definition
+from tiering.stores.ledger.definitions import has_been_installed, read_definitions
+from tiering.stores.ledger.version import has_ledger_table
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 from tiering.stores.postgres.partitions import relation_exists
 
@@ -106,3 +108,16 @@ def _select_if_readable(
     if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
         return []
     return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")
+
+
+def has_setting(connection: Connection, name: str) -> bool:
+    """Return whether the ledger records this fact about the whole installation."""
+    if not has_ledger_table(connection, "tiering.setting"):
+        return False
+    return bool(fetch(connection, "SELECT 1 FROM tiering.setting WHERE name = %s", (name,)))
+
+
+def read_installed_definitions(connection: Connection) -> dict[str, Definition | None]:
+    """Return every dataset in the ledger, with its definition if one is recorded."""
+    definitions, _ = read_definitions(connection)
+    return {name: definitions.get(name) for name in {*known_datasets(connection), *definitions}}

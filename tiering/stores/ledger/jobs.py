@@ -44,6 +44,6 @@ def start_records(connection: Connection) -> None:
 
 
 def read_start_of_records(connection: Connection) -> datetime | None:
-    """Return since when jobs have been recorded. Releases before 0.9 recorded none."""
+    """Return since when jobs have been recorded."""
     text = read_note(connection, _SINCE)
     return datetime.fromisoformat(text) if text else None

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Any, Self
+from typing import Any, Self
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field
 
 from tiering.model import State, StorageClass, Tier, TimeFormat
 from tiering.model.partition_definition import PartitionDefinition
@@ -30,7 +30,6 @@ _KEYS = {
     "superseded": "before",
     "name": "partition",
     "definition": "partition_definition",
-    "old_definition": "partition_objects",
     "undone_generation": "undone",
     "object_key": "key",
     "stage_table": "stage",
@@ -144,11 +143,6 @@ class PartitionDetails(DetailsRecord):
 
     name: str = ""
     definition: PartitionDefinition | None = None
-    old_definition: tuple[tuple[str, str, str], ...] = ()
-    """The form of `definition` that releases up to 0.4.0 recorded.
-
-    Each entry consists of a kind, the SQL before the partition's name, and the SQL after the name.
-    """
 
 
 class MergeDetails(DetailsRecord):
@@ -160,11 +154,8 @@ class MergeDetails(DetailsRecord):
     """The checksum of the previously moved rows in the new Parquet file. It is cleared once the file is verified."""
     written_columns: tuple[str, ...] = ()
     """The columns that the checksum of the previously moved rows (`kept_fingerprint`) covers."""
-    late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
-    """The table in the warm database that contains the newly written rows.
-
-    Releases up to 0.3.0 also stored `true` here, for a merge of documents.
-    """
+    late_table: str = ""
+    """The table in the warm database that contains the newly written rows."""
     has_replaced_documents: bool = False
     """Whether the merge has overwritten warm documents. Their old versions are kept for an undo."""
 
@@ -193,6 +184,8 @@ class DirectExportDetails(DetailsRecord):
     """Whether the move was cancelled because its rows are too many for one transaction."""
     is_batched: bool = False
     """Whether the rows were taken from the table in batches instead."""
+    child_rows: Mapping[str, int] = {}
+    """How many rows of each child dataset wait in its holding table, once the batches are done."""
 
 
 class DocumentDetails(DetailsRecord):
@@ -241,7 +234,7 @@ class CorrectionDetails(DetailsRecord):
     number: int = 0
     """The number of this delete, update or conversion. All time ranges that one command changed share the number."""
     selected_count: int = 0
-    """The number of selected rows. A conversion changes all rows, and is recognized by not storing this key."""
+    """The number of selected rows. It is not stored for a conversion, which changes all rows."""
     tier: Tier = Tier.HOT
     """The tier in which the time range was when its rows were selected."""
     time_format: TimeFormat = TimeFormat.DATE
@@ -251,7 +244,7 @@ class CorrectionDetails(DetailsRecord):
     Both are recorded because the policy may change before an undo.
     """
     table_identity: str = ""
-    """The identity of the table whose rows were selected. Empty for documents, and in releases up to 0.4.0."""
+    """The identity of the table whose rows were selected. Empty for documents."""
     is_undone: bool = False
     """Whether `tiering undo` has restored the rows."""
     restored_count: int = 0
@@ -261,7 +254,7 @@ class ReopenDetails(DetailsRecord):
     """Describes the removal of the moved versions of rows that were inserted again and wait for `move_when`."""
 
     reopened_count: int = 0
-    """The number of such rows. A correction is recognized as such a removal by storing this key."""
+    """The number of such rows."""
     hot_mark_number: int = 0
     """The counter that was written to the hot database when it had the rows. A lower value there reveals a restore."""
 

@@ -9,7 +9,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
-# Created on first use, because older installations do not have it.
+# Created on first use.
 _CREATE = "CREATE TABLE IF NOT EXISTS tiering.note (name text PRIMARY KEY, content text NOT NULL)"
 _SAVE = "INSERT INTO tiering.note VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET content = excluded.content"
 

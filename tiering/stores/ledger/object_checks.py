@@ -5,6 +5,7 @@ Functions join the caller's transaction.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -19,6 +20,7 @@ _LIVE_OBJECTS = f"""(SELECT dataset, begin_at, end_at, generation, location, siz
             FROM tiering.unit WHERE tier = 'cold' AND location ~ '{URL_SCHEME_PATTERN}.+/lake/.+[.]parquet$'
             UNION ALL
             SELECT dataset, begin_at, end_at, NULL, location, size_bytes, sha256, NULL FROM tiering.joined) AS live"""
+_HASH_IN_NAME = re.compile(r"-([0-9a-f]{16})\.parquet$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,16 @@ class LiveObject:
         """Create a `LiveObject` from the record of a time range that is stored in a Parquet file."""
         unit = record.unit
         return cls(unit.dataset, unit, record.location, record.size_bytes, record.sha256, record.changed_at)
+
+    @property
+    def known_hash(self) -> str:
+        """The recorded SHA-256, or else the beginning of it that is in the file's name. Empty for a foreign file."""
+        named = _HASH_IN_NAME.search(self.location)
+        return self.sha256 or (named[1] if named else "")
+
+    def has_hash(self, sha256: str) -> bool:
+        """Return whether a SHA-256 agrees with what is known of this file's."""
+        return sha256.startswith(self.known_hash)
 
     @property
     def subject(self) -> str:
@@ -115,10 +127,32 @@ def put_check(connection: Connection, location: str, problem: str) -> None:
     )
 
 
+def read_block_checksums(connection: Connection, location: str) -> bytes:
+    """Return the checksums of a file's blocks, or no bytes if they have not been recorded."""
+    if not fetch_value(connection, "SELECT has_table_privilege(to_regclass('tiering.block_checksum'), 'SELECT')"):
+        return b""
+    rows = fetch(connection, "SELECT checksums FROM tiering.block_checksum WHERE file_name = %s", (_name(location),))
+    return bytes(rows[0][0]) if rows else b""
+
+
+def put_block_checksums(connection: Connection, location: str, checksums: bytes) -> None:
+    """Record the checksums of an intact file's blocks."""
+    statement = """INSERT INTO tiering.block_checksum AS old VALUES (%s, %s) ON CONFLICT (file_name)
+                   DO UPDATE SET checksums = excluded.checksums WHERE old.checksums <> excluded.checksums"""
+    execute(connection, statement, (_name(location), checksums))
+
+
+def _name(location: str) -> str:
+    return location.rpartition("/")[2]
+
+
 def prune_checks(connection: Connection) -> None:
-    """Delete the results of integrity checks for files that no longer contain current rows."""
+    """Delete the results of integrity checks, and the block checksums, of files that no longer contain current rows."""
     statement = f"""DELETE FROM tiering.object_check AS checked
                     WHERE NOT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE live.location = checked.location)"""
+    execute(connection, statement)
+    statement = f"""DELETE FROM tiering.block_checksum
+                    WHERE NOT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE split_part(location, '/', -1) = file_name)"""
     execute(connection, statement)
 
 

@@ -22,10 +22,33 @@ STORED_UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_cl
 UNITS_OF_RANGE = f"""SELECT {GIVEN_BACK.format("$4", "$1")}, ARRAY(
                          SELECT ROW(begin_at, end_at, tier::text, generation) FROM tiering.unit
                          WHERE dataset = $1 AND tier <> 'expired' AND begin_at < $3 AND end_at > $2
-                         ORDER BY begin_at)"""
+                         ORDER BY begin_at), ARRAY(
+                         SELECT ROW(greatest(begins, $2), least(ends, $3), message, hint)
+                         FROM tiering.unfinished_ranges($1) WHERE begins < $3 AND ends > $2)"""
 """The query for the warm and cold time ranges of dataset $1 that overlap [$2, $3).
 
-It also returns whether an undo has moved rows back to the hot tier since the audit record $4.
+It also returns whether an undo has moved rows back to the hot tier since the audit record $4, and the parts of
+the range in which a delete or an undo has not finished, each with a message and a hint.
+"""
+
+TABLE_STATE = """(
+    SELECT jsonb_build_object(
+        'oid', t.oid,
+        'file_number', (SELECT max(relfilenode::bigint) FROM pg_class
+                        WHERE oid IN (t.oid, (SELECT partdefid FROM pg_partitioned_table WHERE partrelid = t.oid))),
+        'versions', (SELECT jsonb_object_agg(attname, concat(attnum, '/', xmin)) FROM pg_attribute
+                     WHERE attrelid = t.oid AND attnum > 0))::text
+    FROM (SELECT to_regclass({})::oid) t (oid))"""
+"""An SQL expression for JSON text that changes when the table `{}` is replaced, rewritten or altered."""
+
+HAS_NEW_MIGRATION = """EXISTS (
+    SELECT FROM tiering.table_evidence, CAST({table_state} AS jsonb) AS present WHERE dataset = {dataset} AND (
+        nullif(split_part(state #>> '{{facts,identity}}', '.', 2), '') <> present ->> 'oid'
+        OR state #> '{{facts,file_number}}' <> present -> 'file_number' AND EXISTS (
+            SELECT FROM jsonb_each(state #> '{{facts,columns}}')
+            WHERE value -> 'version' <> present -> 'versions' -> (value ->> 'name'))))"""
+"""An SQL condition that is true if a table's TABLE_STATE shows that it was replaced, or that a column was rewritten,
+since the last command. The live views make this test themselves, but only if the table is in the ledger's database.
 """
 
 HAS_UNIT = """EXISTS (SELECT FROM tiering.unit WHERE dataset = {dataset}

@@ -54,6 +54,11 @@ def first_sources(connection: Connection, dataset: str) -> set[str]:
     return {location for (location,) in fetch(connection, statement, (dataset, Transition.HOT_TO_WARM))}
 
 
+def read_last_erasure_id(connection: Connection) -> int:
+    """Return the ID of the newest erasure, or 0."""
+    return int(fetch_value(connection, "SELECT coalesce(max(erasure_id), 0) FROM tiering.erasure"))
+
+
 def read_install_time(connection: Connection) -> datetime | None:
     """Return when Tiering was installed, judging by the first record in the audit trail."""
     first: datetime | None = fetch_value(connection, "SELECT at FROM tiering.audit ORDER BY audit_id LIMIT 1")

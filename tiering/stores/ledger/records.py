@@ -8,16 +8,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, StrEnum, auto
+from enum import StrEnum
 from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
-from tiering.model.buckets import is_object_url
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.versions import Cause, Change
-from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.ledger import move_details
 from tiering.stores.ledger.move_details import DetailsRecord, MoveDetails, Remedy, SupersededCopy
+from tiering.upgrade.readers.fingerprints import read_fingerprint_version
 
 OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
@@ -36,26 +35,39 @@ class TrashStore(StrEnum):
     FILES = "files"
 
 
-class MoveKind(Enum):
-    """What a recorded move really does.
+class MoveKind(StrEnum):
+    """What a recorded move does. The value is stored in the column `kind` of `tiering.move`.
 
-    The stored `Transition` is less precise, because its values were released before some of these kinds existed. An
-    update and a conversion are stored as `delete`. A move from the hot tier directly to S3 is stored as `hot-to-warm`.
+    A move from the hot tier is recorded as HOT_TO_WARM. It becomes HOT_TO_COLD when a lake file is recorded as its
+    target.
     """
 
-    HOT_TO_WARM = auto()
-    HOT_TO_COLD = auto()
-    WARM_TO_COLD = auto()
-    MERGE = auto()
-    COMPRESS = auto()
-    ARCHIVE = auto()
-    EXPIRE = auto()
-    UNTIER = auto()
-    DELETE = auto()
-    UPDATE = auto()
-    CONVERT = auto()
-    REOPEN = auto()
+    HOT_TO_WARM = "hot-to-warm"
+    HOT_TO_COLD = "hot-to-cold"
+    WARM_TO_COLD = "warm-to-cold"
+    MERGE = "merge"
+    COMPRESS = "compress"
+    ARCHIVE = "archive"
+    EXPIRE = "expire"
+    UNTIER = "untier"
+    DELETE = "delete"
+    UPDATE = "update"
+    CONVERT = "convert"
+    REOPEN = "reopen"
 
+    @property
+    def transition(self) -> Transition:
+        """The broader type of move under which this kind is planned and reported."""
+        return _TRANSITIONS[self]
+
+
+_TRANSITIONS = {
+    **{MoveKind(transition): transition for transition in Transition},
+    MoveKind.HOT_TO_COLD: Transition.HOT_TO_WARM,
+    MoveKind.UPDATE: Transition.CORRECTION,
+    MoveKind.CONVERT: Transition.CORRECTION,
+    MoveKind.REOPEN: Transition.CORRECTION,
+}
 
 _CAUSES = {
     MoveKind.HOT_TO_WARM: Cause.MOVE,
@@ -88,7 +100,7 @@ class MoveRecord:
 
     move_id: int
     unit: Unit
-    transition: Transition
+    kind: MoveKind
     state: State
     source: str
     target: str
@@ -119,24 +131,20 @@ class MoveRecord:
         return f"{self.transition} {self.unit}"
 
     @property
-    def kind(self) -> MoveKind:
-        """What the move does. A move from the hot tier directly to S3 is HOT_TO_WARM until its file has been
-        recorded.
-        """
-        if self.transition is Transition.HOT_TO_WARM and is_object_url(self.target):
-            return MoveKind.HOT_TO_COLD
-        if self.is_correction and self.update.updated_field_ids:
-            return MoveKind.UPDATE
-        if self.is_correction and self.reopen.reopened_count:
-            return MoveKind.REOPEN
-        if self.is_correction and "selected_count" not in self.correction.model_fields_set:
-            return MoveKind.CONVERT
-        return MoveKind[self.transition.name]
+    def transition(self) -> Transition:
+        """The broader type of move under which this move is planned and reported."""
+        return self.kind.transition
 
     @property
     def is_correction(self) -> bool:
         """Whether the move deletes, updates or converts rows on request, instead of moving them to another place."""
         return self.transition is Transition.CORRECTION
+
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether the move has changed its time range's stored copy, and has not been undone."""
+        is_hot_only = self.is_correction and self.details.superseded is None
+        return not (self.details.undone_generation or is_hot_only or self.state in OPEN_STATES)
 
     @property
     def final_transition(self) -> Transition:
@@ -147,10 +155,11 @@ class MoveRecord:
     def change(self) -> Change:
         """What the commit of this move records in the history of its time range."""
         kind = self.kind
+        child_rows = tuple(self.direct_export.child_rows.items())
         if kind is MoveKind.MERGE:
-            return Change(Cause.MERGE, self.move_id, added_count=self.details.checked_count)
+            return Change(Cause.MERGE, self.move_id, added_count=self.details.checked_count, child_rows=child_rows)
         hot_mark = self.reopen.hot_mark_number if kind is MoveKind.REOPEN else 0
-        return Change(_CAUSES[kind], self.move_id, hot_mark=hot_mark)
+        return Change(_CAUSES[kind], self.move_id, hot_mark=hot_mark, child_rows=child_rows)
 
     def awaits(self, remedy: Remedy) -> bool:
         """Return whether this move is blocked by a problem that the `remedy` command may fix."""
@@ -246,15 +255,11 @@ def fingerprint_to_json(fingerprint: Fingerprint) -> dict[str, Any]:
 
 
 def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None:
-    """Parse a row count and column checksums (a fingerprint) from JSON. JSON without a version is taken as version
-    1.
-    """
+    """Parse a row count and column checksums (a fingerprint) from JSON."""
     if value is None:
         return None
     columns = tuple(ColumnPrint(name, count, int(digits, 16)) for name, count, digits in value["columns"])
-    # Versions 1 and 2 hash documents alike, so an unversioned fingerprint of documents counts as version 2.
-    is_of_documents = [column.name for column in columns] == [RAW_COLUMN]
-    return Fingerprint(value["rows"], columns, value.get("version", 2 if is_of_documents else 1))
+    return Fingerprint(value["rows"], columns, read_fingerprint_version(value))
 
 
 def is_same_copy(record: UnitRecord | None, other: UnitRecord | None) -> bool:

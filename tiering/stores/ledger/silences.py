@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
-# Created on first use, because older installations do not have it.
+# Created on first use.
 _TABLE = """
 CREATE TABLE IF NOT EXISTS tiering.alert_silence (
     alert    text        PRIMARY KEY,

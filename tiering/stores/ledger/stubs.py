@@ -42,7 +42,7 @@ class StubTables:
         """Record the UUID of the MongoDB collection from which documents were moved out, or None if it lacks none any
         more.
 
-        If this is the namespace's first record and `has_stubs` is true, as after an upgrade from 0.3.0, the history of
+        If this is the namespace's first record and `has_stubs` is true, as after the loss of the ledger, the history of
         earlier removals is marked as unknown.
         """
         statement = """INSERT INTO tiering.trimmed_collection AS c (namespace, stubs_uuid, forgotten_until)

@@ -14,7 +14,7 @@ from datetime import datetime
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import State, Tier, Transition, Unit
+from tiering.model import State, Tier, Unit
 from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import LEASE_SPACE
 from tiering.stores.ledger.move_details import (
@@ -32,7 +32,7 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_
 _OPEN = [str(state) for state in OPEN_STATES]
 
 _LASTING_DETAILS = [
-    *("partition", "partition_definition", "partition_objects"),
+    *("partition", "partition_definition"),
     *("delete", "selected", "tier", "time_format", "time_zone", "updated_field_ids", "update_digest"),
     "suppressed_triggers",
 ]
@@ -62,8 +62,8 @@ def block_moves(connection: Connection, unit: Unit, operation: str) -> int | Non
     """
     placeholder = fetch_one(
         connection,
-        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state)
-           VALUES (%s, %s, %s, 1, 'merge', 'PLANNED') ON CONFLICT DO NOTHING RETURNING move_id""",
+        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, kind, transition, state)
+           VALUES (%s, %s, %s, 1, 'merge', 'merge', 'PLANNED') ON CONFLICT DO NOTHING RETURNING move_id""",
         (unit.dataset, unit.begin, unit.end),
     )
     if placeholder:
@@ -190,16 +190,16 @@ def new_move_id(connection: Connection) -> int:
 
 
 def insert_move(
-    connection: Connection, unit: Unit, transition: Transition, state: State, source: str, details: DetailsRecord
+    connection: Connection, unit: Unit, kind: MoveKind, state: State, source: str, details: DetailsRecord
 ) -> MoveRecord:
     """Record a move that a user's command requested, rather than the scheduler. Call `block_moves` first."""
     move_id = fetch_value(
         connection,
-        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, source, details)
-           VALUES (%s, %s, %s, %s, %s, %s, %s, %s) RETURNING move_id""",
-        (*astuple(unit), transition, state, source, json.dumps(details.to_json())),
+        """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, kind, transition, state, source, details)
+           VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s) RETURNING move_id""",
+        (*astuple(unit), kind, kind.transition, state, source, json.dumps(details.to_json())),
     )
-    return MoveRecord(move_id, unit, transition, state, source, "", MoveDetails() | details, 0, 0, 0, 0, {}, "", "", 0)
+    return MoveRecord(move_id, unit, kind, state, source, "", MoveDetails() | details, 0, 0, 0, 0, {}, "", "", 0)
 
 
 def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int) -> None:

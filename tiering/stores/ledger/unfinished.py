@@ -2,8 +2,8 @@
 
 While an operation is unfinished, it has a row in the table `tiering.table_evidence`, so that queries need not scan the
 audit trail. That table is used because every reader may select from it. The row has a name such as `orders/delete 17`,
-which cannot collide with a dataset's name. Updates, conversions and erasures get no such row, because they track their
-own state.
+which cannot collide with a dataset's name. Updates and conversions get no such row, because they track their own state.
+An erasure has one only while it is removing a dataset's moved rows.
 
 An operation counts as running while a process holds the operation's advisory lock. PostgreSQL releases the lock when
 the process dies. The functions run in the caller's transaction.
@@ -13,21 +13,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
-from dataclasses import replace
-from datetime import date
+from dataclasses import asdict, replace
+from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model.unfinished import UNDO_KINDS, UnfinishedWork, WorkKind
-from tiering.stores.advisory_locks import Lock
+from tiering.model.time_settings import TimeSettings
+from tiering.model.unfinished import TimeSpan, UnfinishedWork, WorkKind
+from tiering.stores.advisory_locks import IS_LOCKED, Lock
+from tiering.stores.ledger.cache_epoch import advance_cache_epoch
 from tiering.stores.ledger.version import has_ledger_table
 from tiering.stores.postgres.connection import execute, fetch
 
-_KINDS_SINCE_0_9 = (*UNDO_KINDS, WorkKind.DISCARD)
-"""Their key is `operation` instead of `kind`, because the readers of 0.8 fail on a kind that they do not know."""
-_IS_LOCKED = """EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
-                          AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-                          AND (classid::bigint << 32 | objid::bigint) = hashtextextended({}, 0))"""
 _OPEN_WORK = f"""
     WITH evidence AS (SELECT split_part(dataset, '/', 1) AS name, state FROM tiering.table_evidence
                       WHERE split_part(dataset, '/', 1) = ANY(%(names)s)),
@@ -39,18 +36,19 @@ _OPEN_WORK = f"""
         SELECT 'conversion', name, state -> 'conversion', replace(%(convert)s, '{{}}', name)
         FROM evidence WHERE state #> '{{conversion,is_finished}}' = 'false'
         UNION ALL
-        SELECT coalesce(state ->> 'kind', state ->> 'operation'), name, state, state ->> 'lock'
-        FROM evidence WHERE state ?| '{{kind,operation}}')
-    SELECT kind, name, (details ->> 'number')::bigint, {_IS_LOCKED.format("lock")},
+        SELECT state ->> 'kind', name, state, state ->> 'lock'
+        FROM evidence WHERE state ? 'kind')
+    SELECT kind, name, (details ->> 'number')::bigint, {IS_LOCKED.format("lock")},
            coalesce(details ->> 'digest', ''), (details ->> 'begin')::date, (details ->> 'end')::date,
-           coalesce(details ->> 'arguments', ''), coalesce(details ->> 'move_ids', '[]')
+           coalesce(details ->> 'arguments', ''), coalesce(details ->> 'move_ids', '[]'), details -> 'times',
+           coalesce(details -> 'span', '[null, null]'), details ? 'field_ids'
     FROM work
     UNION ALL
     -- A role that only reads rows may have no privilege on the erasures, and then cannot name their table here.
-    SELECT 'erasure', '', 0, false, '', NULL, NULL, '', '[]'
+    SELECT 'any erasure', '', 0, false, '', NULL, NULL, '', '[]', NULL, NULL, false
     WHERE %(has_subjects)s AND has_table_privilege('tiering.erasure', 'SELECT')
     ORDER BY 2, 3, 1, 6, 7, 8"""
-_OPEN_ERASURES = f"SELECT erasure_id, {_IS_LOCKED.format('%s')} FROM tiering.erasure WHERE state = 'OPEN' ORDER BY 1"
+_OPEN_ERASURES = f"SELECT erasure_id, {IS_LOCKED.format('%s')} FROM tiering.erasure WHERE state = 'OPEN' ORDER BY 1"
 
 
 def read_open_work(
@@ -58,35 +56,59 @@ def read_open_work(
 ) -> list[UnfinishedWork]:
     """List the unfinished operations on the datasets in `names`, and the unfinished erasures.
 
-    Each erasure is listed once for every dataset in `subject_names`.
+    Each erasure is listed once for every dataset in `subject_names`. It has a span only in the datasets from which it
+    has begun to remove moved rows.
     """
     if not has_ledger_table(connection, "tiering.table_evidence"):
         return []
     arguments = {"names": list(names), "convert": str(Lock.CONVERT), "has_subjects": bool(subject_names)}
     work = []
-    for kind, *values, move_ids in fetch(connection, _OPEN_WORK, arguments):
-        if kind != WorkKind.ERASURE:
-            work.append(replace(UnfinishedWork(WorkKind(kind), *values), move_ids=tuple(json.loads(move_ids))))
+    erasures = []
+    for kind, *values, move_ids, times, span, is_open_update in fetch(connection, _OPEN_WORK, arguments):
+        if kind == "any erasure":
+            erasures = fetch(connection, _OPEN_ERASURES, (str(Lock.ERASE),))
             continue
-        for number, is_running in fetch(connection, _OPEN_ERASURES, (str(Lock.ERASE),)):
-            work += [UnfinishedWork(WorkKind.ERASURE, name, number, is_running) for name in subject_names]
+        item = replace(UnfinishedWork(WorkKind(kind), *values), is_open_update=is_open_update)
+        item = replace(item, move_ids=tuple(json.loads(move_ids)), span=span and _parse_span(span))
+        work.append(replace(item, times=TimeSettings(**times)) if times else item)
+    begun = {(item.dataset, item.number) for item in work if item.kind is WorkKind.ERASURE}
+    for number, is_running in erasures:
+        for name in subject_names:
+            if (name, number) not in begun:
+                work.append(UnfinishedWork(WorkKind.ERASURE, name, number, is_running, span=None))
     return work
+
+
+def _parse_span(texts: list[str | None]) -> TimeSpan:
+    begin, end = (datetime.fromisoformat(text) if text else None for text in texts)
+    return begin, end
 
 
 def open_work(connection: Connection, work: UnfinishedWork, lock: str) -> None:
     """Record that an operation has begun. It counts as running while a process has the advisory lock `lock`."""
-    kind_key = "operation" if work.kind in _KINDS_SINCE_0_9 else "kind"
-    state: dict[str, object] = {kind_key: work.kind, "number": work.number, "digest": work.digest}
+    state: dict[str, object] = {"kind": work.kind, "number": work.number, "digest": work.digest}
     state |= {"begin": work.begin, "end": work.end}
+    state |= {"span": work.span, "remedy": work.remedy}  # for the views (tiering.unfinished_ranges in ledger_8.sql)
     if work.arguments:
         state |= {"arguments": work.arguments, "move_ids": work.move_ids}
+    if work.times:
+        state["times"] = asdict(work.times)
     statement = "INSERT INTO tiering.table_evidence VALUES (%s, 1, %s, '[]') ON CONFLICT (dataset) DO NOTHING"
-    execute(connection, statement, (_row_name(work), json.dumps(state | {"lock": lock}, default=date.isoformat)))
+    text = json.dumps(state | {"lock": lock}, default=lambda moment: moment.isoformat())
+    execute(connection, statement, (_row_name(work), text))
+    if work.span is not None and work.kind is not WorkKind.UNTIER:
+        advance_cache_epoch(connection)  # or clients would read from the cache the rows that they must now refuse
 
 
 def close_work(connection: Connection, work: UnfinishedWork) -> None:
     """Delete the record that marks an operation as unfinished, if there is one."""
     execute(connection, "DELETE FROM tiering.table_evidence WHERE dataset = %s", (_row_name(work),))
+
+
+def close_erasure_work(connection: Connection, number: int) -> None:
+    """Delete the records that make reads refuse the time ranges of an erasure."""
+    statement = "DELETE FROM tiering.table_evidence WHERE split_part(dataset, '/', 2) = %s"
+    execute(connection, statement, (f"{WorkKind.ERASURE} {number}",))
 
 
 def _row_name(work: UnfinishedWork) -> str:

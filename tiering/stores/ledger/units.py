@@ -20,6 +20,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Move, Plan, Policies, State, StorageClass, Tier, Transition, Unit
+from tiering.model.buckets import is_object_url
 from tiering.model.holds import Hold
 from tiering.model.versions import Cause, Change
 from tiering.stores.advisory_locks import LEASE_SPACE, Lock
@@ -28,6 +29,7 @@ from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import (
     OPEN_STATES,
+    MoveKind,
     MoveRecord,
     MoveUpdate,
     TrashRecord,
@@ -36,6 +38,7 @@ from tiering.stores.ledger.records import (
     fingerprint_from_json,
     fingerprint_to_json,
 )
+from tiering.stores.ledger.version import is_current
 from tiering.stores.ledger.versions import append_version
 from tiering.stores.postgres.connection import (
     Postgres,
@@ -45,11 +48,12 @@ from tiering.stores.postgres.connection import (
     fetch_value,
     take_advisory_lock,
 )
+from tiering.upgrade.readers.ledgers import MOVE_KIND
 
 Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
 """The result of locking several moves: for each move ID, the locked move or the error that prevented the lock."""
 
-_MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, state, source, target, details,
+_MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, kind, state, source, target, details,
     row_count, bytes_before, bytes_after, checkpoints_passed, stage_seconds, problem, forced_because, lease_epoch"""
 TRASH_COLUMNS = "trash_id, move_id, dataset, begin_at, store, location, size_bytes, trashed_at, keep_until"
 
@@ -63,7 +67,12 @@ _CLASSES = {str(name): name for name in StorageClass}
 def _move_from_row(row: Sequence[Any]) -> MoveRecord:
     unit = Unit(row[1], row[2], row[3], row[4])
     details = MoveDetails.from_json(row[9])
-    return MoveRecord(row[0], unit, Transition(row[5]), State(row[6]), row[7], row[8], details, *row[10:])
+    return MoveRecord(row[0], unit, MoveKind(row[5]), State(row[6]), row[7], row[8], details, *row[10:])
+
+
+def _readable_move_columns(connection: Connection) -> str:
+    """Return the SQL for a move's columns, also on a standby or a client that may not migrate the ledger."""
+    return _MOVE_COLUMNS if is_current(connection) else _MOVE_COLUMNS.replace("kind", MOVE_KIND)
 
 
 class Ledger:
@@ -94,13 +103,20 @@ class Ledger:
         unit = move.unit
         new_row = fetch_one(
             connection,
-            """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, row_count,
+            """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, kind, transition, state, row_count,
                                          bytes_before, policy_version)
-               VALUES (%s, %s, %s, %s, %s, 'PLANNED', %s, %s, %s)
+               VALUES (%s, %s, %s, %s, %s, %s, 'PLANNED', %s, %s, %s)
                ON CONFLICT (dataset, begin_at)
                WHERE state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED', 'QUARANTINED') DO NOTHING
                RETURNING move_id""",
-            (*astuple(unit), move.transition, move.row_count, move.size_bytes, policy_version),
+            (
+                *astuple(unit),
+                MoveKind(move.transition),
+                move.transition,
+                move.row_count,
+                move.size_bytes,
+                policy_version,
+            ),
         )
         # Check the unit only now, in a snapshot newer than the insert: a move whose commit has just made the insert
         # possible has also changed the unit.
@@ -123,8 +139,8 @@ class Ledger:
 
     def read_moves(self, move_ids: Sequence[int]) -> list[MoveRecord]:
         """Read moves in the given order; NotFound if one is missing."""
-        statement = f"SELECT {_MOVE_COLUMNS} FROM tiering.move WHERE move_id = ANY(%s)"
         with self.database.transaction("read moves", f"{move_ids[:1]}") as connection:
+            statement = f"SELECT {_readable_move_columns(connection)} FROM tiering.move WHERE move_id = ANY(%s)"
             records = {row[0]: _move_from_row(row) for row in fetch(connection, statement, (list(move_ids),))}
         for move_id in move_ids:
             if move_id not in records:
@@ -143,7 +159,7 @@ class Ledger:
         with self.database.transaction("list moves of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
-                f"""SELECT {_MOVE_COLUMNS} FROM tiering.move
+                f"""SELECT {_readable_move_columns(connection)} FROM tiering.move
                     WHERE (%(dataset)s::text IS NULL OR dataset = %(dataset)s) AND state = ANY(%(states)s)
                       AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s)
                     ORDER BY begin_at, move_id""",
@@ -195,6 +211,10 @@ class Ledger:
         assert update.keys() <= MoveUpdate.__optional_keys__, f"not all are columns of a move: {list(update)}"
         details = update.pop("details", MoveDetails())
         assignments = "".join(f", {name} = %({name})s" for name in update)
+        kind = record.kind
+        if record.transition is Transition.HOT_TO_WARM and "target" in update:
+            kind = MoveKind.HOT_TO_COLD if is_object_url(update["target"]) else MoveKind.HOT_TO_WARM
+            assignments += ", kind = %(kind)s"
         row = fetch_one(
             connection,
             f"""UPDATE tiering.move SET state = %(state)s, changed_at = clock_timestamp(),
@@ -203,6 +223,7 @@ class Ledger:
                 RETURNING {_MOVE_COLUMNS}""",
             {
                 "state": state,
+                "kind": kind,
                 "details": json.dumps(details.to_json()),
                 "move_id": record.move_id,
                 "previous": record.state,
@@ -319,7 +340,9 @@ class Ledger:
                    changed_at = clock_timestamp()""",
             (*astuple(record.unit), *copy, fingerprint, record.sha256 or None, record.storage_class),
         )
-        append_version(connection, record.unit, change)
+        append_version(
+            connection, record.unit, change, checksum=record.fingerprint.checksum if record.fingerprint else ""
+        )
 
     def has_moves(self, dataset: str) -> bool:
         """Return whether any move of a dataset was ever recorded."""

@@ -40,6 +40,11 @@ def remember_version(connection: Connection, version: int) -> None:
         _connections_to_current_ledger.add(connection)
 
 
+def is_current(connection: Connection) -> bool:
+    """Return whether the metadata tables have this program's schema version. This may roll back the transaction."""
+    return connection in _connections_to_current_ledger or read_version(connection) == LEDGER_VERSION
+
+
 def has_ledger_table(connection: Connection, table: str) -> bool:
     """Return whether one of Tiering's metadata tables exists. No query is run if the schema is known to be current."""
     return connection in _connections_to_current_ledger or relation_exists(connection, table)

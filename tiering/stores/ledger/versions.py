@@ -5,6 +5,7 @@ The functions run in the caller's transaction. model/versions.py explains what a
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection
 from datetime import datetime
@@ -19,38 +20,49 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_value
 VERSIONS_KEPT = 100
 """How many versions of each time range the sweep keeps, besides those whose saved rows still exist."""
 
+AGREEMENT_ACTION = "reconcile-agreement"
+"""The audit trail's record that a reconciliation found nothing to repair after a change of the owner."""
+
 TERM = "(SELECT coalesce(max((claim->>'epoch')::bigint), 0) FROM tiering.installation)"
 
 AS_JSON = """json_build_object(
     'token', token, 'parent', coalesce(parent::text, ''), 'dataset', dataset, 'begin', begin_at AT TIME ZONE 'UTC',
     'end', end_at AT TIME ZONE 'UTC', 'cause', cause, 'place', place, 'key', object_key, 'generation', generation,
     'row_count', row_count, 'move_id', move_id, 'term', term, 'mark_number', mark_number, 'number', number,
-    'hot_mark', hot_mark, 'undone_move_ids', undone_move_ids, 'returned_move_ids', returned_move_ids)"""
+    'hot_mark', hot_mark, 'undone_move_ids', undone_move_ids, 'returned_move_ids', returned_move_ids,
+    'checksum', checksum, 'child_rows', child_rows)"""
 
 _APPEND = f"""
     INSERT INTO tiering.unit_version (parent, dataset, begin_at, end_at, cause, place, object_key, generation,
                                       row_count, move_id, term, mark_number, hot_mark, undone_move_ids,
-                                      returned_move_ids)
+                                      returned_move_ids, checksum, child_rows)
     SELECT parent.token, %(dataset)s, %(begin)s, %(end)s,
            CASE WHEN u.row_count = parent.row_count + %(added_count)s THEN 'append' ELSE %(cause)s END,
            coalesce(u.tier, %(place)s, parent.place, 'hot'),
            coalesce(substring(u.location FROM '/(lake/[^/]+/year=.+)$'), ''), coalesce(u.generation, 1),
            coalesce(u.row_count, 0), %(move_id)s, {TERM}, (SELECT coalesce(max(number), 0) FROM tiering.mark),
-           %(hot_mark)s, %(undone_move_ids)s::bigint[], %(returned_move_ids)s::bigint[]
+           %(hot_mark)s, %(undone_move_ids)s::bigint[], %(returned_move_ids)s::bigint[],
+           CASE WHEN u.tier = 'cold' THEN coalesce(%(checksum)s, parent.checksum, '') ELSE '' END, %(child_rows)s
     FROM (SELECT) AS one_row
     LEFT JOIN tiering.unit u ON u.dataset = %(dataset)s AND u.begin_at = %(begin)s
-    LEFT JOIN (SELECT token, place, row_count FROM tiering.unit_version
+    LEFT JOIN (SELECT token, place, row_count, checksum FROM tiering.unit_version
                WHERE dataset = %(dataset)s AND begin_at = %(begin)s ORDER BY number DESC LIMIT 1) AS parent ON true"""
 
 
 def append_version(
-    connection: Connection, unit: Unit, change: Change, *, is_forgotten: bool = False, is_empty: bool = False
+    connection: Connection,
+    unit: Unit,
+    change: Change,
+    *,
+    checksum: str | None = None,
+    is_forgotten: bool = False,
+    is_empty: bool = False,
 ) -> None:
     """Record the state that a time range has in the caller's transaction as its next version.
 
     Call this after changing or locking the range's row in `tiering.unit`, so that no other version can get the same
-    parent. `is_forgotten` says that the row was just deleted. `is_empty` says that a range without
-    a row has lost its moved rows on purpose, if the cause does not.
+    parent. Without a `checksum`, the file is the same as before. `is_forgotten` says that the row was just deleted.
+    `is_empty` says that a range without a row has lost its moved rows on purpose, if the cause does not.
     """
     place = None
     if is_empty or (is_forgotten and change.cause in (*CORRECTIONS, Cause.ERASE)):
@@ -68,6 +80,8 @@ def append_version(
         "hot_mark": change.hot_mark,
         "undone_move_ids": list(change.undone_move_ids),
         "returned_move_ids": list(change.returned_move_ids),
+        "checksum": checksum,
+        "child_rows": json.dumps(dict(change.child_rows)),
     }
     execute(connection, _APPEND, arguments)
 
@@ -80,6 +94,17 @@ def read_versions(connection: Connection, dataset: str, begins: Collection[datet
         version = Version.from_json(document)
         versions[version.begin].append(version)
     return versions
+
+
+def read_all_versions(connection: Connection, dataset: str) -> dict[datetime, list[Version]]:
+    """Read the versions of all time ranges of a dataset, oldest first."""
+    statement = "SELECT DISTINCT begin_at FROM tiering.unit_version WHERE dataset = %s"
+    return read_versions(connection, dataset, [begin for (begin,) in fetch(connection, statement, (dataset,))])
+
+
+def read_last_number(connection: Connection) -> int:
+    """Return the number of the ledger's newest version, or 0."""
+    return int(fetch_value(connection, "SELECT coalesce(max(number), 0) FROM tiering.unit_version"))
 
 
 def list_returns_after(connection: Connection, dataset: str, mark_number: int) -> set[datetime]:
@@ -96,9 +121,20 @@ def has_version(connection: Connection, version: Version) -> bool:
 
 def read_ended_terms(connection: Connection) -> range:
     """Return the terms from the ledger's first one up to, but without, that of its last reconciliation."""
-    statement = "SELECT coalesce(min(term), 0), coalesce(max(term) FILTER (WHERE is_settlement), 0) FROM tiering.mark"
-    [(first_term, settled_term)] = fetch(connection, statement)
+    # A replica may have missed every mark of its first term, so only a new ledger begins with the term of a mark.
+    statement = """
+        SELECT CASE WHEN EXISTS (SELECT FROM tiering.divergence WHERE token = 'new') THEN coalesce(min(term), 0)
+                    ELSE 0 END,
+               greatest(0, max(term) FILTER (WHERE is_settlement),
+                        (SELECT max((details ->> 'term')::bigint) FROM tiering.audit WHERE action = %s))
+        FROM tiering.mark"""
+    [(first_term, settled_term)] = fetch(connection, statement, (AGREEMENT_ACTION,))
     return range(first_term, settled_term)
+
+
+def read_term(connection: Connection) -> int:
+    """Return how often the buckets have been claimed. The first term is 1, and each failover starts a new one."""
+    return int(fetch_value(connection, f"SELECT {TERM}"))
 
 
 def next_mark_number(connection: Connection) -> int:

@@ -38,7 +38,6 @@ from tiering.stores.mongo.indexes import (
     INDEXES_MAX,
     MARKER_INDEX,
     Index,
-    find_ambiguous,
     find_missing,
     find_uncopied,
     is_omission_marker,
@@ -49,6 +48,7 @@ from tiering.stores.mongo.indexes import (
 )
 from tiering.stores.mongo.unfit_documents import UNFIT_CODES, describe_code, find_refusal
 from tiering.stores.ports import BeforeWrite
+from tiering.upgrade.readers.mongo_indexes import find_ambiguous
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
@@ -230,11 +230,19 @@ class MongoDatabase:
 
         The role `readWrite` does not include that privilege.
         """
-        if (self.collection_options(collection) or {}).get("validator"):
-            with suppress(AccessDenied), map_errors("query", collection):
-                self.collection(collection).replace_one({"_id": {"$in": []}}, {}, bypass_document_validation=True)
-                return True
+        return bool((self.collection_options(collection) or {}).get("validator")) and self.may_bypass(collection)
+
+    def may_bypass(self, collection: str) -> bool:
+        """Return whether Tiering's MongoDB user has the privilege `bypassDocumentValidation` on a collection."""
+        with suppress(AccessDenied), map_errors("query", collection):
+            self.collection(collection).replace_one({"_id": {"$in": []}}, {}, bypass_document_validation=True)
+            return True
         return False
+
+    def create_view(self, view: str, collection: str) -> None:
+        """Create a view that shows all documents of a collection, and accepts no writes."""
+        with map_errors("create", view):
+            self.writable_collection(view).database.command("create", view, viewOn=collection, pipeline=[])
 
     def prepare_collection(self, collection: str, time_field: TimeField) -> None:
         """Create the index on a collection's time field, which reads by time range need, if it does not exist."""
@@ -244,7 +252,7 @@ class MongoDatabase:
         """Create a collection and the `wanted` indexes if they are missing, and return the new indexes' names as one
         string.
 
-        Indexes from old releases of Tiering are dropped if their keys could be confused with the application's indexes.
+        An index of Tiering is replaced if its key could be confused with that of an application's index.
         """
         with map_errors("prepare", collection):
             database = self.writable_collection(collection).database
@@ -481,8 +489,8 @@ class MongoDatabase:
                     inserted += _inserted_count(exc)
         return inserted
 
-    def put(self, collection: str, batch: RawBatch) -> None:
-        """Upsert the documents by `_id`.
+    def put(self, collection: str, batch: RawBatch, *, bypasses: bool = False) -> None:
+        """Upsert the documents by `_id`. With `bypasses`, no validator applies.
 
         Raises:
             AlreadyExists: another unique index rejects a document.
@@ -496,7 +504,8 @@ class MongoDatabase:
                 self.pace(collection, len(part), part.size_bytes)
                 pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
                 requests: list[Any] = [ReplaceOne(key, body, upsert=True) for key, body in pairs]
-                self._write_despite_copied_indexes(collection, partial(target.bulk_write, requests, ordered=False))
+                write = partial(target.bulk_write, requests, ordered=False, bypass_document_validation=bypasses)
+                self._write_despite_copied_indexes(collection, write)
 
     def _write_despite_copied_indexes(self, collection: str, write: Callable[[], object]) -> None:
         """Run an idempotent bulk write. If an index on one of Tiering's collections rejects a document, drop it and
@@ -574,7 +583,7 @@ class MongoDatabase:
         a `time_field`, documents are found through the time index, which is faster than by `_id`.
 
         A standalone server has no transactions, so a filter compares the documents and their sizes. That is less exact:
-        to a filter, an integer, a double and a decimal of the same value are equal.
+        to a filter, an integer, a double and a decimal of the same value are equal. It keeps no journal.
         """
         from tiering.stores.mongo.remove import ConditionalRemoval
 

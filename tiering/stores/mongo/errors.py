@@ -36,8 +36,8 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
     13: (
         errors.AccessDenied,
         (
-            "Grant the MongoDB user the missing role. Moves need readWrite on the database, `tiering shrink` "
-            "also needs dbAdmin, and backups need the `backup` role. See docs/reference/servers.md."
+            "Grant the MongoDB user the missing role. Moves need readWrite and dbAdmin on the database, and "
+            "backups need the `backup` role. See docs/reference/servers.md."
         ),
     ),
     AUTHENTICATION_FAILED: (errors.AccessDenied, _LOGIN_HINT),
@@ -50,7 +50,8 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
     121: (
         errors.PermanentError,
         (
-            "To bring back moved documents that the collection's validator rejects, grant Tiering's MongoDB user "
+            "To write documents of a time that has moved, set `late: accept` in the policy file. To bring back moved "
+            "documents that the collection's own validator rejects, grant Tiering's MongoDB user "
             "`bypassDocumentValidation`."
         ),
     ),

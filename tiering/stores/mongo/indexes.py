@@ -13,6 +13,7 @@ from typing import Any
 
 from tiering.model import Dataset, document_time
 from tiering.model.document_time import TimeField
+from tiering.upgrade.readers.mongo_indexes import find_ambiguous, is_unmarked_index
 
 Index = dict[str, Any]
 
@@ -59,36 +60,8 @@ def _own_index(name: str, *fields: str) -> Index:
 
 
 def is_own(index: Index) -> bool:
-    """Return whether Tiering created this index, in the current or an earlier release."""
-    return MARKER_FIELD in index["key"] or is_legacy(index)
-
-
-def is_legacy(index: Index) -> bool:
-    """Return whether an index has the name and the key of one that releases before 0.4.0 created."""
-    match list(index["key"].items()):
-        case [(time, 1)] if _PARTIAL in index:
-            name = f"{time}_arrays"
-        case [(time, 1), ("_id", 1)]:
-            name = time
-        case [(field, 1), (time, 1)]:
-            name = f"{field}_{time}"
-        case _:
-            return False
-    return bool(index["name"] == f"tiering_{name}")
-
-
-def find_ambiguous(existing: Sequence[Index]) -> list[Index]:
-    """List the indexes from Tiering releases before 0.4.0 that must be replaced because their key is ambiguous.
-
-    An index is ambiguous if it covers the time field alone, or has the same key as another index. The other indexes
-    from those releases are kept, because they are as large as the collection and so are costly to rebuild.
-    """
-    keys = [list(index["key"].items()) for index in existing]
-    return [
-        index
-        for index, key in zip(existing, keys, strict=True)
-        if is_legacy(index) and (len(key) == 1 or keys.count(key) > 1)
-    ]
+    """Return whether Tiering created this index."""
+    return MARKER_FIELD in index["key"] or is_unmarked_index(index)
 
 
 def find_missing(wanted: Sequence[Index], existing: Sequence[Index]) -> list[Index]:

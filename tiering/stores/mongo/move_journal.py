@@ -3,15 +3,18 @@
 This journal is stored in the database that the documents came from. A removal and its journal entry therefore share one
 transaction, and a restore brings back both or neither. Entries contain hashes instead of `_id` values, because an `_id`
 may be personal data.
+
+A document that is copied but not removed is *unsettled*: its source decides about it, and readers skip its copy.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal
 
-from pymongo import WriteConcern
 from pymongo.client_session import ClientSession
 
 from tiering.model import Unit
@@ -27,12 +30,16 @@ _HASH_BYTES = 16
 _ENTRY_IDS_MAX = 20_000
 
 EntryKind = Literal["copied", "removed"]
+READING_ORDER: tuple[EntryKind, ...] = ("removed", "copied")
+"""The reverse of the order in which entries are deleted, so that no reader takes a moved document for unsettled."""
 
 
 class MoveJournal:
-    """Reads and writes the record of which documents one move has copied and removed from one database."""
+    """Reads and writes the record of which documents one move has copied and removed from one collection."""
 
-    def __init__(self, server: MongoDatabase, unit: Unit, move_id: int) -> None:
+    def __init__(self, server: MongoDatabase, source: str, unit: Unit, move_id: int) -> None:
+        self._source = source
+        self._unit = unit
         self._server = server
         self._entries = server.database[COLLECTION]
         self._move: dict[str, Any] = {"unit": unit.name, "move": move_id}
@@ -46,30 +53,20 @@ class MoveJournal:
             if self._entries.find_one({}, ["_id"]) is None:
                 self._server.writable_collection(COLLECTION).insert_one(self._build_entry("removed", []))
 
-    def record_copied(self, collection: str, ids: Iterable[bytes]) -> None:
+    def record_copied(self, ids: Iterable[bytes]) -> None:
         """Record the documents with these `_id`s as copied. Call this before readers can see the copies."""
         with map_errors("write", COLLECTION):
             for chunk in batched(ids, _ENTRY_IDS_MAX):
-                self._server.pace(collection, 1, _HASH_BYTES * len(chunk))
+                self._server.pace(self._source, 1, _HASH_BYTES * len(chunk))
                 self._server.writable_collection(COLLECTION).insert_one(self._build_entry("copied", chunk))
 
     def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
         """Record the documents with these `_id`s as removed, inside the transaction that removes them."""
         self._entries.insert_one(self._build_entry("removed", ids), session=session)
 
-    def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
-        """Call `remove` for each `_id` and record the removals, without a transaction. Return how many calls succeeded.
-
-        The journal entry is written first and corrected afterwards. A crash can therefore leave an extra copy of a
-        document, but never loses one.
-        """
-        # The server persists writes in order, so none of these needs to wait for the disk.
-        entries = self._entries.with_options(write_concern=WriteConcern(1))
-        entry_id = entries.insert_one(self._build_entry("removed", ids)).inserted_id
-        removed_ids = [identity for identity in ids if remove(identity)]
-        if len(removed_ids) < len(ids):
-            entries.replace_one({"_id": entry_id}, self._build_entry("removed", removed_ids))
-        return len(removed_ids)
+    def record_returned(self, session: ClientSession, ids: Sequence[bytes]) -> None:
+        """Record the documents with these `_id`s as unsettled, inside the transaction that puts them back."""
+        self._entries.insert_one(self._build_entry("copied", ids), session=session)
 
     def read_hashes(self, kind: EntryKind) -> Iterator[list[bytes]]:
         """Yield the hashed `_id` values of the documents that the move copied or removed, as one list per journal
@@ -77,11 +74,47 @@ class MoveJournal:
         """
         with map_errors("read", COLLECTION):
             for entry in self._entries.find({**self._move, "kind": kind}):
-                joined = entry["ids"]
-                yield [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
+                yield _split_hashes(entry)
 
     def _build_entry(self, kind: EntryKind, ids: Iterable[bytes]) -> dict[str, Any]:
-        return {**self._move, "kind": kind, "ids": b"".join(map(id_hash, ids))}
+        place = {"source": self._source, "begin": self._unit.begin, "end": self._unit.end}
+        return {**self._move, **place, "kind": kind, "ids": b"".join(map(id_hash, ids))}
+
+
+def entries_filter(source: str, begin: datetime, end: datetime) -> dict[str, Any]:
+    """Return the filter for the entries of the moves out of a collection whose time range overlaps `[begin, end)`."""
+    return {"source": source, "begin": {"$lt": end}, "end": {"$gt": begin}}
+
+
+def list_unsettled(entries: Iterable[Mapping[str, Any]]) -> set[bytes]:
+    """Return the hashed `_id`s of one time range's unsettled documents, given its entries in READING_ORDER."""
+    removed_hashes = set[bytes]()
+    hashes = set[bytes]()
+    for entry in entries:
+        if entry["kind"] == "removed":
+            removed_hashes.update(_split_hashes(entry))
+        else:
+            hashes.update(set(_split_hashes(entry)) - removed_hashes)
+    return hashes
+
+
+def read_unsettled(server: MongoDatabase, source: str, unit: Unit) -> set[bytes]:
+    """Return the hashed `_id`s of a time range's unsettled documents."""
+    where = entries_filter(source, unit.begin, unit.end)
+    with map_errors("read", COLLECTION):
+        cursors = (server.database[COLLECTION].find(where | {"kind": kind}) for kind in READING_ORDER)
+        return list_unsettled(chain.from_iterable(cursors))
+
+
+def list_journaled_units(server: MongoDatabase, source: str) -> set[str]:
+    """Return the names of the time ranges that may have unsettled documents."""
+    with map_errors("read", COLLECTION):
+        return set(server.database[COLLECTION].distinct("unit", {"source": source, "kind": "copied"}))
+
+
+def _split_hashes(entry: Mapping[str, Any]) -> list[bytes]:
+    joined = entry["ids"]
+    return [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
 
 
 def forget_entries(servers: Sequence[MongoDatabase], unit: Unit | None = None) -> None:

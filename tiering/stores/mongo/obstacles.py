@@ -5,19 +5,22 @@ This module only reads from MongoDB.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from tiering import errors
 from tiering.model import Dataset
-from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, Obstacle, unacknowledged
+from tiering.model.document_time import time_field
+from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, TTL_INDEX, UNIQUE_INDEX, Obstacle, unacknowledged
 from tiering.policy.spans import is_never_longer
 from tiering.stores.mongo import indexes
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.move_when import find_filter_obstacles
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
+from tiering.stores.mongo.validator import is_enforced, split_validator, would_refuse_updates
 
 VALIDATED_MAX = 2000
 
@@ -72,14 +75,14 @@ def find_validator_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterato
     """
     name = dataset.hot_collection
     options = server.collection_options(name) or {}
-    is_enforced = options.get("validationLevel") != "off" and options.get("validationAction") != "warn"
-    if not (options.get("validator") and is_enforced):
+    _, validator = split_validator(options)
+    if not (validator and is_enforced(options)):
         return
     samples: list[list[Any]] = [
         [{"$sort": {"_id": 1}}, {"$limit": VALIDATED_MAX}],
         [{"$sample": {"size": VALIDATED_MAX}}],
     ]
-    count_invalid: list[Any] = [{"$match": {"$nor": [options["validator"]]}}, {"$count": "count"}]
+    count_invalid: list[Any] = [{"$match": {"$nor": [validator]}}, {"$count": "count"}]
     with map_errors("check the validator of", name):
         cursors = (server.database[name].aggregate([*sample, *count_invalid], allowDiskUse=True) for sample in samples)
         count = max(next(cursor, {}).get("count", 0) for cursor in cursors)
@@ -110,12 +113,76 @@ def _index_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstac
                 f"the index {index['name']} of {name} already exists and was not created by Tiering",
                 "Give your index another name, because Tiering needs this name.",
             )
-    for index in list_ttl_indexes(server, name):
+
+
+def find_move_obstacles(server: MongoDatabase, dataset: Dataset) -> list[Obstacle]:
+    """List the problems that keep documents from leaving a collection. Those that have left can still come back."""
+    options = server.collection_options(dataset.hot_collection)
+    if options is None or "viewOn" in options:
+        return []
+    obstacles = [*_ttl_obstacles(server, dataset), *_unique_obstacles(server, dataset)]
+    if not server.has_transactions:
+        obstacles.append(standalone_obstacle(server))
+    if dataset.late == "refuse":
+        obstacles += _refusal_obstacles(server, dataset, options)
+    return unacknowledged(obstacles, dataset.acknowledge)
+
+
+def standalone_obstacle(server: MongoDatabase) -> Obstacle:
+    """Return the reason why no document moves out of a server without transactions."""
+    return Obstacle(
+        f"the {server.name} is a standalone server, on which a crash during a move could lose a later change",
+        "Make it a replica set of one member: restart it with `--replSet rs0`, and with `--keyFile` if it has users. "
+        "Then run `rs.initiate()` in mongosh.",
+    )
+
+
+def _ttl_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
+    for index in list_ttl_indexes(server, dataset.hot_collection):
         ttl = retention_of(index, dataset)
         if ttl and dataset.policy.retention and is_never_longer(dataset.policy.retention, ttl):
             continue
-        cause = f"the TTL index {index['name']} deletes only documents that have not moved"
-        yield Obstacle(cause, "Use `retention` instead.", False)
+        name = f"{TTL_INDEX}{index['name']}"
+        cause = f"the TTL index {index['name']} of {dataset.hot_collection} would not delete documents that have moved"
+        remedy = f"If moved documents may outlive it, {_describe_acknowledgement(name)}"
+        if ttl:
+            remedy = f"Give the dataset `overrides: {{retention: {ttl}}}`. {remedy}"
+        yield Obstacle(cause, remedy, True, name)
+
+
+def _unique_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
+    for index in indexes.list_copyable(server.indexes(dataset.hot_collection)):
+        # A duplicate of a moved document would have its time or its `_id`.
+        is_covered = "_id" in index["key"] or (dataset.late == "refuse" and time_field(dataset).name in index["key"])
+        if index.get("unique") and not is_covered:
+            name = f"{UNIQUE_INDEX}{index['name']}"
+            cause = (
+                f"the unique index {index['name']} of {dataset.hot_collection} would not cover documents that have "
+                "moved, so an insert or upsert could duplicate one"
+            )
+            remedy = f"If your application never writes an old value again, {_describe_acknowledgement(name)}"
+            yield Obstacle(cause, remedy, True, name)
+
+
+def _describe_acknowledgement(name: str) -> str:
+    return f"add `acknowledge: [{json.dumps(name, ensure_ascii=False)}]` to the dataset."
+
+
+def _refusal_obstacles(server: MongoDatabase, dataset: Dataset, options: dict[str, Any]) -> Iterator[Obstacle]:
+    """Report why a validator cannot refuse the writes to moved documents without harming other writes."""
+    name = dataset.hot_collection
+    has_validator = bool(split_validator(options)[1])
+    otherwise = "To do without Tiering's validator, set `late: accept` in the policy file."
+    if has_validator and not is_enforced(options):
+        cause = f"the validator of {name} refuses nothing, so Tiering cannot make it refuse writes to moved documents"
+        yield Obstacle(cause, f"Enforce or remove your validator. {otherwise}")
+    elif would_refuse_updates(dataset, options):
+        cause = f"the validation of {name} is strict, so it would refuse updates of documents that wait for `move_when`"
+        command = f'db.runCommand({{collMod: {json.dumps(name)}, validationLevel: "moderate"}})'
+        yield Obstacle(cause, f"In mongosh, run `{command}`. {otherwise}")
+    if not server.may_bypass(name):
+        cause = f"Tiering's user may not set and bypass a validator on {name}, which refuses writes to moved documents"
+        yield Obstacle(cause, f"Grant the user the role `dbAdmin` on the database. {otherwise}", is_of_role=True)
 
 
 def _sharding_obstacles(server: MongoDatabase, name: str, is_installed: bool) -> Iterator[Obstacle]:

@@ -5,14 +5,14 @@ This is the step that keeps a move from losing a concurrent write.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any, Protocol
 
 import numpy as np
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
-from pymongo import DeleteMany, DeleteOne, MongoClient, WriteConcern
+from pymongo import DeleteMany, DeleteOne, MongoClient
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
 from pymongo.errors import ConnectionFailure, PyMongoError
@@ -31,11 +31,6 @@ _IDS_MAX = 1000
 _IDS_BYTES_MAX = 4 << 20
 """Limits per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be almost that long."""
 _TRIES = 5
-_IN_DOUBT_MAX = 50
-"""The number of documents deleted per journal entry on a server without transactions.
-
-After a crash, it is unknown for up to this many documents whether the move removed them.
-"""
 
 
 class Replacement(RawBSONDocument):
@@ -54,11 +49,6 @@ class RemovalJournal(Protocol):
 
     def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
         """Record the documents with these `_id`s as removed, inside the transaction that removes them."""
-
-    def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
-        """Call `remove` for each `_id` and record the removals, without a transaction. Return how many calls
-        succeeded.
-        """
 
 
 class ConditionalRemoval:
@@ -179,7 +169,7 @@ class ConditionalRemoval:
         self._check_deleted_count(self._collection.delete_many(filters, session=session).deleted_count, unchanged)
         return unchanged
 
-    def _find_unchanged(self, session: ClientSession | None, expected: dict[bytes, bytes]) -> list[bytes]:
+    def _find_unchanged(self, session: ClientSession, expected: dict[bytes, bytes]) -> list[bytes]:
         unchanged = []
         for group in id_groups(list(expected)):
             with closing(self._collection.find_raw_batches(ids_filter(group), session=session)) as cursor:
@@ -212,8 +202,6 @@ class ConditionalRemoval:
 
     def delete_by_filter(self, batch: RawBatch) -> int:
         """Delete one by one with filters that compare the whole document, for servers without transactions."""
-        if self._journal:
-            return sum(self._delete_singly(part, self._journal) for part in batch.parts(_IN_DOUBT_MAX, _BYTES_MAX))
         removed = 0
         for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
             deletes = [
@@ -222,20 +210,6 @@ class ConditionalRemoval:
             ]
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
-
-    def _delete_singly(self, part: RawBatch, journal: RemovalJournal) -> int:
-        """Delete and journal unchanged documents with one command each.
-
-        A bulk write cannot be used, because it does not report which documents it deleted.
-        """
-        expected = dict(zip(document_ids(part), part.documents(), strict=True))
-        collection = self._collection.with_options(write_concern=WriteConcern(1))
-
-        def delete(key: bytes) -> bool:
-            query = same_document_filter(key, expected[key])
-            return collection.delete_one(query, collation=binary_collation(key)).deleted_count == 1
-
-        return journal.remove_each(self._find_unchanged(None, expected), delete)
 
 
 def iter_raw_batches(cursor: Any) -> Iterator[bytes]:

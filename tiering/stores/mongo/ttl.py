@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
-from bson.raw_bson import RawBSONDocument
 
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import time_field
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.indexes import Index
+from tiering.stores.mongo.validator import literal_documents
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
@@ -60,11 +60,7 @@ def count_expired(server: MongoDatabase, collection: str, index: Index, batch: R
             now_ms = int(server.database.command("hello", codec_options=server.database.codec_options)["localTime"])
             is_expired = {path: {"$lte": DatetimeMS(now_ms - int(index["expireAfterSeconds"]) * 1000)}}
             pipeline: list[Any] = [
-                {"$collStats": {}},  # yields a document even if the collection is empty; $documents needs MongoDB 5.1
-                {"$limit": 1},
-                {"$project": {"documents": {"$literal": list(map(RawBSONDocument, part.documents()))}}},
-                {"$unwind": "$documents"},
-                {"$replaceWith": "$documents"},
+                *literal_documents(part),
                 {"$match": {"$and": [is_expired, partial_filter]}},
                 {"$project": {"_id": 1}},
             ]

@@ -17,6 +17,7 @@ from tiering.stores.bson.keys import OBJECT_ID
 from tiering.stores.mongo.documents import MongoDatabase, Projection
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import Replacement, binary_collation, iter_raw_batches, same_document_filter
+from tiering.stores.mongo.validator import has_own_validator
 
 
 def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) -> bool:
@@ -61,7 +62,11 @@ def replace_unchanged(server: MongoDatabase, collection: str, key: bytes, old: b
     with map_errors("write", collection):
         target = server.writable_collection(collection)
         query = same_document_filter(key, old)
-        return bool(target.replace_one(query, Replacement(new), collation=binary_collation(key)).matched_count)
+        bypasses = has_own_validator(server, collection)
+        result = target.replace_one(
+            query, Replacement(new), collation=binary_collation(key), bypass_document_validation=bypasses
+        )
+        return bool(result.matched_count)
 
 
 def read_collation(server: MongoDatabase, collection: str) -> dict[str, Any]:

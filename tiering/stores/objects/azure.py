@@ -32,7 +32,7 @@ from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT, RETRY_HINT
 from tiering.stores.objects.client import TEMPORARY, TIMEOUT_SECONDS, is_listed
 from tiering.stores.objects.plain import PlainBucket
 from tiering.stores.objects.ranges import READ_AHEAD_BYTES, RangedReader
-from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectVersion, S3Credentials
+from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectVersion
 
 if TYPE_CHECKING:
     from azure.storage.blob import BlobProperties, ContainerClient
@@ -130,10 +130,6 @@ class AzureObjects(PlainBucket):
     def with_timeout(self, seconds: int) -> Self:
         """Return the same container with another read timeout."""
         return replace(self, timeout_seconds=seconds)
-
-    def credentials(self) -> S3Credentials:
-        """Return no keys. They count as renewable, so that DuckDB reads through this client instead of its own."""
-        return S3Credentials("", "", None, is_renewable=True)
 
     def find_login(self) -> AzureLogin:
         """Return the account's current credentials. They are never those of another account."""

@@ -24,6 +24,7 @@ from tiering.errors import (
     Unsupported,
 )
 from tiering.model.buckets import S3Endpoint, parse_endpoint, split_location
+from tiering.settings import read_ca_bundle
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import ARCHIVE_CLASSES, BeforeWrite, ObjectStat, S3Credentials
 
@@ -110,15 +111,19 @@ class S3Bucket:
 
         if not self.bucket:
             raise SettingsError("use", "the files bucket", "no S3 bucket is configured for files", FILES_BUCKET_HINT)
-        endpoint = self.endpoint, self.access_key, self.secret_key, self.region
+        endpoint = self.endpoint
+        # botocore reads the variable only when it creates a client, so its value is part of the cache's key.
+        if not endpoint.ca_file and (ca_bundle := read_ca_bundle()):
+            endpoint = replace(endpoint, ca_file=ca_bundle)
+        login = self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
         # `lru_cache` alone would let concurrent threads each create a client.
         with _client_lock:
-            client = make_client(*endpoint, self.timeout_seconds, attempts, self.owner)
+            client = make_client(endpoint, *login, self.timeout_seconds, attempts, self.owner)
         return _GuardedClient(client, self.guard) if self.guard else client
 
     def credentials(self) -> S3Credentials:
-        """Return the current S3 credentials, for tools such as DuckDB that connect to S3 themselves."""
+        """Return the current S3 credentials, for tools that connect to S3 themselves."""
         if access_key := self.access_key.get_secret_value():
             return S3Credentials(access_key, self.secret_key.get_secret_value(), None)
         from tiering.stores.objects.connection import find_credentials
@@ -126,7 +131,7 @@ class S3Bucket:
         with _client_lock, map_errors("find credentials for", "object store"):
             credentials = find_credentials(self.access_key, self.secret_key)
             keys = credentials.get_frozen_credentials()
-        return S3Credentials(keys.access_key, keys.secret_key, keys.token, hasattr(credentials, "refresh_needed"))
+        return S3Credentials(keys.access_key, keys.secret_key, keys.token)
 
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import IO, BinaryIO, ClassVar, Self, override
 
 from tiering import errors
-from tiering.process.files import sync_directory
+from tiering.process.files import give_to_project_owner, sync_directory
 from tiering.stores.hints import RETRY_HINT
 from tiering.stores.ports import BeforeWrite, ObjectStat, ObjectStore, ObjectVersion
 
@@ -66,7 +66,9 @@ class ObjectDirectory(ObjectStore):
                 raise errors.NotFound(
                     "initialize", str(self.root), f"the parent directory {self.root.parent} does not exist", hint
                 )
-            self.root.mkdir(0o700, exist_ok=True)
+            if not self.root.is_dir():
+                self.root.mkdir(0o700, exist_ok=True)
+                give_to_project_owner(self.root)
             with suppress(FileExistsError), self._create_file(self.root / self.marker) as marker:
                 marker.write(f"This directory is a {self.purpose} of Tiering. Do not delete this file.\n".encode())
             fsync_folder(self.root)

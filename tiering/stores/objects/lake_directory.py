@@ -31,10 +31,7 @@ from tiering.stores.hints import DAMAGED_DATA_HINT, MOVED_LAKE_HINT
 from tiering.stores.objects.client import is_listed
 from tiering.stores.objects.directory import INCOMING, NOT_KEYS, ObjectDirectory, fsync_folder
 from tiering.stores.objects.plain import PlainBucket
-from tiering.stores.ports import (
-    ObjectStat,
-    S3Credentials,
-)
+from tiering.stores.ports import ObjectStat
 
 _HASH_IN_KEY = re.compile(r"lake/.+-([0-9a-f]{16})\.parquet")
 _CLAIMS = "_owner"
@@ -180,10 +177,6 @@ class LakeDirectory(ObjectDirectory, PlainBucket):
     def with_timeout(self, seconds: int) -> Self:  # noqa: ARG002
         """Return this directory. The options of its mount decide how long a request waits."""
         return self
-
-    def credentials(self) -> S3Credentials:
-        """Return empty credentials."""
-        return S3Credentials("", "", None)
 
     # Configuration and capabilities
 

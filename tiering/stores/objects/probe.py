@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import io
-import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
@@ -19,9 +18,6 @@ from tiering.model.buckets import REFERENCE
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.client import TEMPORARY
 from tiering.stores.ports import Bucket
-
-EngineRead = Callable[[Bucket, str], str]
-"""A function that reads an S3 object through the query engine (DuckDB), and returns the object's SHA-256."""
 
 _PREFIX = f"{TEMPORARY}probe-"
 _DATA = b"Tiering tests this bucket. This object may be deleted.\n"
@@ -36,7 +32,7 @@ _CREATE_ONLY_HINT = (
 )
 
 
-def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
+def probe_bucket(bucket: Bucket) -> None:
     """Test that a bucket supports the S3 features that Tiering needs, using a temporary object.
 
     The object is written twice, listed with its versions, read and deleted. Tiering's other listings hide it.
@@ -59,7 +55,7 @@ def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
             except errors.Unsupported as exc:
                 bucket.put_intact(key, io.BytesIO(_DATA), len(_DATA), hashlib.sha256(_DATA).hexdigest(), None)
                 raise _missing(bucket, "create-only writes", exc.cause, _CREATE_ONLY_HINT) from exc
-        _probe_object(bucket, key, _DATA, engine_read)
+        _probe_object(bucket, key, _DATA)
     except errors.TieringError as exc:
         # An unreachable store would only time out again. A later probe deletes the object.
         if not (isinstance(exc, errors.StoreUnavailable) and exc.store):
@@ -72,15 +68,15 @@ def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
             raise _missing(bucket, "deletes", "a deleted object is still listed")
 
 
-def probe_existing_object(bucket: Bucket, key: str, engine_read: EngineRead | None = None) -> None:
+def probe_existing_object(bucket: Bucket, key: str) -> None:
     """Test a bucket's features like `probe_bucket`, but without adding or deleting an object.
 
     The test tries to overwrite an existing object with its own bytes.
     """
-    _probe_object(bucket.with_guard(None), key, fetch_bytes(bucket, key, _BYTES_MAX), engine_read)
+    _probe_object(bucket.with_guard(None), key, fetch_bytes(bucket, key, _BYTES_MAX))
 
 
-def _probe_object(bucket: Bucket, key: str, data: bytes, engine_read: EngineRead | None) -> None:
+def _probe_object(bucket: Bucket, key: str, data: bytes) -> None:
     with _capability(bucket, "create-only writes", _CREATE_ONLY_HINT):
         if _create(bucket, key, data):
             cause = f"the store ignored {bucket.endpoint.create_only} and overwrote an object"
@@ -91,26 +87,18 @@ def _probe_object(bucket: Bucket, key: str, data: bytes, engine_read: EngineRead
     with _capability(bucket, "listings of versions"):
         if not any(bucket.versions_of(key)):
             raise _missing(bucket, "listings of versions", "a new object's version is not listed")
-    if engine_read:
-        try:
-            sha256 = _read_new_object(bucket, key, engine_read)
-        except errors.TieringError as exc:
-            bucket.stat(key)  # an outage or a missing permission is not DuckDB's fault
-            raise _missing(bucket, "reads through DuckDB", exc.cause, exc.hint or _HINT) from exc
-        if sha256 != hashlib.sha256(data).hexdigest():
-            raise _missing(bucket, "reads through DuckDB", "DuckDB read different bytes than were written")
+    with _capability(bucket, "reads of a range"):
+        if _read_new_object(bucket, key, len(data)) != data[1:]:
+            raise _missing(bucket, "reads of a range", "the store sent different bytes than were written")
 
 
-def _read_new_object(bucket: Bucket, key: str, engine_read: EngineRead) -> str:
-    """Read an object that is already listed. Just after versioning is enabled, S3 may answer 404 for a new object."""
+def _read_new_object(bucket: Bucket, key: str, size: int) -> bytes:
+    """Read an object from its second byte. Just after versioning is enabled, S3 may answer 404 for a new object."""
     for seconds in _NOT_FOUND_WAITS:
-        try:
-            return engine_read(bucket, key)
-        except errors.TieringError as exc:
-            if not (isinstance(exc, errors.NotFound) or re.search(r"\b404\b", exc.cause)):
-                raise
+        with suppress(errors.NotFound):
+            return bucket.read_range(key, 1, size)
         time.sleep(seconds)
-    return engine_read(bucket, key)
+    return bucket.read_range(key, 1, size)
 
 
 def _create(bucket: Bucket, key: str, data: bytes) -> bool:

@@ -148,7 +148,7 @@ class Ownership:
     def has_had_lake(self) -> bool:
         """Return whether this database has used any lake since Tiering was installed. No store is read."""
         facts = ledger.read_facts(self.warm, self.hot)
-        # The first claim is drawn only after the lake has been read. Older releases have units, but no claim.
+        # The first claim is drawn only after the lake has been read. Without a claim, only units show a lake.
         return not facts.claim.is_ended if facts.claim else ledger.has_cold_units(self.warm)
 
     def guard(self, name: str, *, needs_bucket: bool = False) -> WriteGuard:

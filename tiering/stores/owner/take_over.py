@@ -195,18 +195,17 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
 
 
 def _read_installation_id(ownership: Ownership) -> str:
-    """Return the installation ID from the newest Parquet file, or "". This is for a bucket without ownership
-    records.
-    """
+    """Return the installation ID from the newest intact Parquet file, or "", for a bucket without ownership records."""
     from tiering.stores.parquet.description import read_footer  # deferred: it loads Arrow
 
     lake = ownership.holders[LAKE]
     assert isinstance(lake, BucketClaims)
-    with suppress(errors.NotFound, errors.CorruptCopy, errors.InDeepArchive):
-        # Compacted files have no description.
+    with suppress(errors.NotFound, errors.InDeepArchive):
         for stat in sorted(lake.objects.list("lake/"), key=lambda stat: stat.modified_at, reverse=True):
-            with lake.objects.open(stat.key) as file:
-                if description := read_footer(file)[0]:
+            with suppress(errors.CorruptCopy), lake.objects.open(stat.key) as file:
+                description = read_footer(file)[0]  # a compacted file has none
+                # A footer has no checksum, but the file's name ends with the start of its hash.
+                if description and stat.key.endswith(f"-{lake.objects.digest(stat.key)[:16]}.parquet"):
                     return description.installation_id
     return ""
 

@@ -1,6 +1,7 @@
 """Read and write the description inside each Parquet file, from which Tiering can rebuild its record of the file.
 
-The description is JSON in the Parquet footer, under the key `tiering.unit`. Files from earlier releases have none.
+The description is JSON in the Parquet footer, under the key `tiering.unit`. A compacted file has none, and nor has
+a file that was extracted from one.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class LakeFileDescription:
     move_id: int
     columns: tuple[tuple[int, str, str], ...]
     installation_id: str = ""
-    """The ID of the installation that wrote the file. Empty in files from before installations had IDs."""
+    """The ID of the installation that wrote the file. Empty if it is not known."""
 
     @property
     def footer(self) -> Mapping[str, str]:

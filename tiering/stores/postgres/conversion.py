@@ -17,13 +17,13 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Column, Dataset, Fingerprint, Kind
 from tiering.model.migration import ChangeKind, Conversion, ValueChange
-from tiering.model.time_settings import TIERING_TIMES, SqlSettings, TimeSettings
+from tiering.model.time_settings import TIERING_TIMES
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.matching import POSITION, mentions_name
 from tiering.stores.postgres.rows.sealed import allow_writes
-from tiering.stores.postgres.time_settings import may_differ_in_psql, use_times
+from tiering.stores.postgres.time_settings import use_times
 
 LOADED_TABLE = "pg_temp.tiering_unconverted"
 CONVERTED_TABLE = "pg_temp.tiering_converted"
@@ -106,13 +106,6 @@ class RowConverter:
         )
         statement = "CREATE TEMP TABLE {} ({}) ON COMMIT {}"
         execute_format(connection, statement, LOADED_TABLE, sql.SQL(", ").join(parts), sql.SQL(on_commit))
-
-    def may_differ_in_psql(self, connection: Connection, database_times: TimeSettings) -> bool:
-        """Return whether an expression may give other values under the database's time zone and date style."""
-        self.create_loaded_table(connection)
-        settings = SqlSettings(self.conversion.times, database_times)
-        selects = [self._select_trial(column).as_string(connection) for column in self.targets]
-        return any(may_differ_in_psql(connection, select, settings) for select in selects)
 
     def _select_trial(self, column: Column) -> sql.Composed:
         statement = sql.SQL("SELECT FROM (SELECT {} FROM {}) moved WHERE {} IS NULL")

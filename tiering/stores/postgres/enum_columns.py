@@ -15,12 +15,6 @@ from psycopg2.extensions import connection as Connection
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
 
-SIGNPOST = "run `tiering migration begin` first"  # stored in databases, so it keeps the command's older name
-"""The name of a dummy function that is created for each enum used by Tiering's tables.
-
-The function depends on the enum, so a failed DROP TYPE shows this advice in its DETAIL.
-"""
-
 END_HINT = "Run `tiering enum-migration end` once the application has migrated."
 
 _ENUM_COLUMNS = """SELECT attname, e.oid::regtype::text, atttypid = e.typarray
@@ -50,17 +44,6 @@ def list_detached_tables(connection: Connection) -> list[str]:
     return [name for (name,) in fetch(connection, statement)]
 
 
-def create_signposts(connection: Connection, table: str) -> None:
-    """Create a dummy function for each enum that one of Tiering's tables uses, unless the function exists.
-
-    The function's name is a piece of advice, which PostgreSQL shows when a `DROP TYPE` fails because of the dependency.
-    """
-    for _, enum, _ in list_enum_columns(connection, table):
-        signature = f'tiering."{SIGNPOST}"({enum})'
-        if not fetch_value(connection, "SELECT to_regprocedure(%s)", (signature,)):
-            execute(connection, f"CREATE FUNCTION {signature} RETURNS void LANGUAGE sql AS ''")
-
-
 def is_migrating(connection: Connection) -> bool:
     """Return whether Tiering's enum columns are temporarily changed to text, so that the application can migrate its
     enums.
@@ -76,9 +59,6 @@ def change_to_text(connection: Connection, tables: Sequence[str], recorded_names
     create = """CREATE TABLE IF NOT EXISTS tiering.text_column (
                     relation text, name text, pg_type text NOT NULL, PRIMARY KEY (relation, name))"""
     execute(connection, create)
-    signposts = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = %s"
-    for (signature,) in fetch(connection, signposts, (SIGNPOST,)):
-        execute(connection, f"DROP FUNCTION {signature}")
     for table in tables:
         if columns := list_enum_columns(connection, table):
             for (drop,) in fetch(connection, _DROP_LABEL_USERS, {"table": partitions.regclass(table)}):

@@ -6,12 +6,9 @@ summed per column modulo 2**64. The order of rows therefore does not matter, but
 the result. Every key column gets the sum of the key hashes.
 
 PostgreSQL's hashes are designed for hash joins, and can give related hashes to different values, so that errors could
-cancel out in the sum. Version 1 of the fingerprint had this weakness: it confused 1 with 2**32, and often missed two
-prices that were multiplied by 10,000. It is now only computed to check a fingerprint that an earlier release stored.
-
-Version 2 costs the server 40% more. It hashes a `numeric` again with its sign, seeds a `bigint` with its high bits,
-hashes a timestamp's bytes, and keeps the trailing spaces of a `bpchar`. A domain over `bpchar` without a length still
-loses its trailing spaces, so `round_trip.py` refuses such values. Each Parquet file also has a SHA-256.
+cancel out in the sum. For example, they confuse 1 with 2**32. The fingerprint therefore hashes a `numeric` again with
+its sign, seeds a `bigint` with its high bits, hashes a timestamp's bytes, and keeps the trailing spaces of a `bpchar`.
+That costs the server 40% more. Each Parquet file also has a SHA-256.
 
 Rejected alternatives:
 
@@ -19,8 +16,6 @@ Rejected alternatives:
 - Hashing the binary form of every type: building it is the largest cost per value, and an integer's form changes when
   its column is widened.
 - An extension with a better hash: managed servers do not allow it.
-- Recomputing stored fingerprints during the upgrade: that would read every Parquet file, even in deep archive, and the
-  source rows that could confirm them are gone.
 """
 
 from __future__ import annotations
@@ -41,6 +36,7 @@ from tiering.stores.postgres.connection import column_list, fetch_one
 from tiering.stores.postgres.copy import hash_kernels
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
 from tiering.stores.postgres.copy.read import Relation, quote_relation, text_expression
+from tiering.upgrade.readers.fingerprints import DIFFERING_SQL, hashed_kind
 
 _MODULUS = 1 << 64
 _HASH_ROWS = 16_384
@@ -84,13 +80,6 @@ _SQL_SINCE_18 = _SQL | {
     Kind.TIMESTAMPTZ: "hashbyteaextended(timestamptz_send({c}), {k})",
 }
 """Faster SQL for the same hashes, using the function `hashbyteaextended` that PostgreSQL 18 added."""
-_SQL_1 = _SQL | {
-    Kind.INT8: "hashint8extended({c}, {k})",
-    Kind.DECIMAL: "hash_numeric_extended({c}, CASE WHEN {c} < 0 THEN ~{k} ELSE {k} END)",
-    Kind.EXACT_TEXT: 'hashtextextended({c}::text COLLATE "C", {k})',
-    Kind.TIMESTAMP: "timestamp_hash_extended({c}, {k})",
-    Kind.TIMESTAMPTZ: "timestamp_hash_extended({c} AT TIME ZONE INTERVAL '0', {k})",
-}
 _RECODED = _record_hash_sql("convert_to({t}, 'UTF8')")
 """The SQL template that hashes text as UTF-8, the encoding sent to clients, if the database uses another encoding."""
 _UNSIGNED = "hashint4extended(0, hash_numeric_extended(numeric_larger({c}, -1e-44), {k}))"
@@ -106,7 +95,6 @@ _KERNEL: dict[Kind, int] = {
         Kind.DECIMAL: hash_kernels.HASH_NUMERIC,
     },
 }
-_KERNEL_1 = _KERNEL | dict.fromkeys((Kind.TIMESTAMP, Kind.TIMESTAMPTZ), hash_kernels.HASH_INT8)
 
 
 def fingerprint_query(
@@ -150,7 +138,9 @@ _UNUSED = sql.Identifier("xmax")
 
 
 def _hash_templates(version: int, is_utf8: bool, server_version: int) -> Mapping[Kind, str]:
-    hashes = {1: _SQL_1, 2: _SQL_SINCE_18 if server_version >= 180_000 else _SQL}[version]
+    hashes = dict(_SQL_SINCE_18 if server_version >= 180_000 else _SQL)
+    if version != FINGERPRINT_VERSION:
+        hashes.update(DIFFERING_SQL[version])
     return hashes if is_utf8 else hashes | {Kind.TEXT: _RECODED, Kind.EXACT_TEXT: _RECODED}
 
 
@@ -259,7 +249,7 @@ def fingerprint_batches(
         TieringError: whatever `batches` raises.
     """
     keys = np.array([list(columns).index(c) for c in _key_columns(columns, key)], np.int64)
-    kinds = np.array([{1: _KERNEL_1, 2: _KERNEL}[version][c.kind] for c in columns], np.int64)
+    kinds = np.array([_KERNEL[hashed_kind(c.kind, version)] for c in columns], np.int64)
     scales = np.array([c.scale for c in columns], np.int64)
     is_key = np.array([c.name in key for c in columns], np.bool_)
 

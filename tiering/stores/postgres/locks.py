@@ -41,24 +41,25 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE", table)
 
 
-def lock_briefly(connection: Connection, *tables: str) -> None:
+def lock_briefly(connection: Connection, *tables: str, allows_readers: bool = False) -> None:
     """Take ACCESS EXCLUSIVE locks on the application's tables, retrying with very short timeouts to avoid blocking it.
 
     Later locks in the same transaction time out just as quickly. The caller must not wait for anything else before it
-    commits.
+    commits. With `allows_readers`, the lock is SHARE ROW EXCLUSIVE, which conflicts only with writers.
     """
+    mode = "SHARE ROW EXCLUSIVE" if allows_readers else "ACCESS EXCLUSIVE"
     limit_blocking(connection, may_wait=False)
     for table in tables:  # blocks no reader or writer, and queues long enough for autovacuum to yield
         execute_format(connection, "LOCK TABLE ONLY {} IN SHARE UPDATE EXCLUSIVE MODE", table)
     deadline = time.monotonic() + LOCK_TIMEOUT_MS / 1000
     while time.monotonic() < deadline:
-        _await_holders(connection, tables, deadline)
+        _await_holders(connection, tables, deadline, allows_readers)
         execute(connection, "SAVEPOINT lock_briefly")
         until_ms = time.monotonic() * 1000 + BRIEF_MS
         try:
             for table in tables:
                 execute(connection, "SET LOCAL lock_timeout = %s", (max(1, int(until_ms - time.monotonic() * 1000)),))
-                execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE", table)
+                execute_format(connection, f"LOCK TABLE ONLY {{}} IN {mode} MODE", table)
             execute(connection, "RELEASE lock_briefly; SET LOCAL lock_timeout = %s", (BRIEF_MS // 2,))
             return
         except driver_errors.LockNotAvailable:
@@ -79,8 +80,10 @@ def await_holders(connection: Connection, tables: Sequence[str]) -> None:
     _await_holders(connection, tables, time.monotonic() + LOCK_TIMEOUT_MS / 1000)
 
 
-def _await_holders(connection: Connection, tables: Sequence[str], deadline: float) -> None:
-    blockers = _lock_holders(connection, tables)
+def _await_holders(
+    connection: Connection, tables: Sequence[str], deadline: float, allows_readers: bool = False
+) -> None:
+    blockers = _lock_holders(connection, tables, allows_readers)
     while blockers:
         if time.monotonic() > deadline:
             cause = (
@@ -89,10 +92,10 @@ def _await_holders(connection: Connection, tables: Sequence[str], deadline: floa
             hint = f"To see who runs that transaction, look in pg_stat_activity. {RETRY_HINT}"
             raise errors.CommitConflict("lock", tables[0], cause, hint)
         time.sleep(_PAUSE_SECONDS)
-        blockers &= _lock_holders(connection, tables)
+        blockers &= _lock_holders(connection, tables, allows_readers)
 
 
-def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[str, str]]:
+def _lock_holders(connection: Connection, tables: Sequence[str], allows_readers: bool) -> set[tuple[str, str]]:
     """Return the other transactions that hold a lock on any of the tables, each with a description.
 
     VACUUM and ANALYZE are excluded: autovacuum only yields to a session that is queueing.
@@ -101,9 +104,10 @@ def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[st
         connection,
         """SELECT virtualtransaction, coalesce('pid ' || pid, 'a prepared transaction') FROM pg_locks
            WHERE relation = ANY(%s::regclass[]) AND granted AND mode <> 'ShareUpdateExclusiveLock'
+             AND NOT (%s AND mode IN ('AccessShareLock', 'RowShareLock'))
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
              AND pid IS DISTINCT FROM pg_backend_pid()""",
-        ([regclass(table) for table in tables],),
+        ([regclass(table) for table in tables], allows_readers),
     )
     return {(transaction, holder) for transaction, holder in rows}
 

@@ -82,7 +82,7 @@ def create_schemas(connection: Connection) -> None:
 def list_foreign_schemas(connection: Connection) -> list[str]:
     """List which of the schemas `live`, `warm` and `hot` existed before Tiering was installed.
 
-    The list is empty for installations by earlier releases, which did not record this.
+    The list is empty if the schemas' comments are missing, as after a restore with `--no-comments`.
     """
     if not _is_recorded(connection, _STAGE_SCHEMA):
         return []

@@ -79,18 +79,6 @@ _PROTECTED_TABLES = f"""
     FROM pg_class c WHERE relrowsecurity"""
 
 
-def upgrade_definition(partition: str, objects: Sequence[Sequence[str]]) -> PartitionDefinition:
-    """Convert a partition's indexes, keys and grants from the format recorded up to release 0.4.0 to the current
-    format.
-    """
-    phases = {"index": RebuildPhase.EMPTY, "reference": RebuildPhase.FOREIGN_KEYS, "grant": RebuildPhase.FILLED}
-    statements = []
-    for kind, prefix, suffix in objects:
-        table = partition if kind == "grant" else _staged_name(partition)
-        statements.append((phases[kind], f"{prefix} {regclass(table)} {suffix}"))
-    return PartitionDefinition(statements=tuple(statements))
-
-
 def _staged_name(partition: str) -> str:
     return f"tiering_stage.{partition.split('.', 1)[1]}"
 

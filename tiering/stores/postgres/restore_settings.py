@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from tiering.process.files import replace_file
+from tiering.upgrade.readers import restored_postgres
 
 SIDE_COPY = "tiering.side_copy"
 """A custom setting that is `on` in a side copy: a server that was restored to run beside the primary."""
@@ -76,14 +77,6 @@ recovery_target_timeline = '{timeline}'
 recovery_target_action = 'promote'
 hot_standby = off  # a hot standby needs as many connections and workers as the original server
 """
-_LEGACY_MARK = ("restore_command", "exit 1")
-"""The setting by which a data directory that an earlier release restored can be recognized.
-
-Those releases left it in `postgresql.auto.conf` permanently, along with the recovery target and the isolation settings.
-"""
-
-_LEGACY_SETTINGS = {_LEGACY_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
-
 _IN_PLACE = "allow_in_place_tablespaces = 'on'"
 _OVERRIDDEN = f"{SIDE_COPY}_"
 """The prefix of the custom settings that note which other settings a restore overrode, so that this can be undone."""
@@ -249,7 +242,7 @@ def remove_restore_settings(directory: Path) -> None:
     lines = _read_lines(file) if file.exists() else []
     kept_lines = _without_restore_settings(lines)
     if (directory / _SIGNAL).exists():
-        if _LEGACY_MARK in map(_parse_setting, lines):
+        if restored_postgres.has_permanent_settings(map(_parse_setting, lines)):
             return
         kept_lines += [_INCLUDE] if _INCLUDE in lines else []
     if kept_lines != lines:
@@ -263,13 +256,11 @@ def _without_restore_settings(lines: list[str]) -> list[str]:
     """
     settings = set(map(_parse_setting, lines))
     own_settings = set[tuple[str, str]]()
-    prefixes = [_COMMENT, _INCLUDE]
+    prefixes = (_COMMENT, _INCLUDE)
     if (SIDE_COPY, "on") in settings:
         own_settings = set(find_side_copy_settings(settings).items())
-    if _LEGACY_MARK in settings:
-        own_settings = _LEGACY_SETTINGS | set(SIDE_COPY_SETTINGS.items())
-        prefixes = [*prefixes, "recovery_target"]
-    return [line for line in lines if _parse_setting(line) not in own_settings and not line.startswith(tuple(prefixes))]
+    own_settings = restored_postgres.find_permanent_settings(settings, SIDE_COPY_SETTINGS) or own_settings
+    return [line for line in lines if _parse_setting(line) not in own_settings and not line.startswith(prefixes)]
 
 
 def _parse_setting(line: str) -> tuple[str, str]:

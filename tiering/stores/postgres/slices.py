@@ -144,11 +144,12 @@ def add_cold_rows(
     dataset: Dataset,
     columns: Sequence[Column],
     local_selects: Sequence[sql.Composable],
+    local_condition: sql.Composable,
     replaced_keys: sql.Composable | None,
 ) -> sql.Composed:
     """Return a SELECT that combines the rows of `local_selects` with a dataset's cold rows from S3.
 
-    Cold rows whose keys the query `replaced_keys` returns are left out.
+    The local rows must meet `local_condition`. Cold rows whose keys the query `replaced_keys` returns are left out.
 
     The SELECT also scans an empty probe table, which passes the query's conditions to the service that reads S3. The
     service matches the probe to the data scans by a shared scan ID. The probe's SELECT has no WHERE clause, so that the
@@ -175,10 +176,12 @@ def add_cold_rows(
            FROM ({local} UNION ALL SELECT {values}, 'probe'::text, scan, scan FROM {probes} UNION ALL ({slices}))
                 tiers ({names}, "tiering part", "tiering scan", "tiering gate")
            WHERE ("tiering part" = 'local' OR "tiering scan" IS DISTINCT FROM (SELECT tiering_cold.new_scan_id()))
+             AND ("tiering part" <> 'local' OR {local_condition})
              AND "tiering gate" = CASE "tiering part" WHEN 'probe' THEN {any_probe} ELSE '' END"""
     ).format(
         names=column_list([column.name for column in columns]),
         local=sql.SQL(" UNION ALL ").join(map(template.format, local_selects)),
+        local_condition=local_condition,
         values=select_list,
         probes=identifier(f"{table} probes"),
         slices=_select_slices(
@@ -225,12 +228,12 @@ def _select_slices(
     if replaced_keys:
         # The planner expects nearly all rows to pass an IS NOT NULL, and only half to pass a NOT IN.
         condition += " AND CASE WHEN EXISTS ({keys}) AND ({key}) IN ({keys}) THEN NULL ELSE 1 END IS NOT NULL"
-    files = sql.SQL("(SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({})))")
+    files = sql.SQL("(SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({}, {})))")
     return sql.SQL(f"SELECT * FROM ({rows}) w WHERE {condition} ORDER BY {{time}} DESC").format(
         values=select_list,
         table=identifier(table),
         weight=identifier(f"{table} weight"),
-        files=files.format(token_query(dataset.name), sql.Literal(dataset.name)),
+        files=files.format(token_query(dataset.name), sql.Literal(dataset.name), sql.Literal(dataset.root.name)),
         keys=replaced_keys or sql.NULL,
         key=column_list(dataset.key),
         time=sql.Identifier(dataset.time_column),

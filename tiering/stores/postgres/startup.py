@@ -48,6 +48,9 @@ class SessionConnection(PingedConnection):
         return self.server_pid or super().get_backend_pid()
 
 
+_SET_ALL = "SELECT set_config(name, value, false) FROM unnest(%s, %s) AS setting (name, value)"
+
+
 def open_session(
     parameters: Mapping[str, Any],
     settings: Mapping[str, str],
@@ -77,12 +80,13 @@ def open_session(
             require_session_pooler(parameters)
             connection.settings = parse_options(options)
             missing_settings = {**connection.settings, **missing_settings}
-        if missing_settings:
-            set_all = "set_config(name, value, false) FROM unnest(%s, %s) AS setting (name, value)"
-            _select(connection, set_all, list(missing_settings), list(missing_settings.values()))
-        if script:
-            with connection.cursor() as cursor:
-                cursor.execute(script)
+        with connection.cursor() as cursor:
+            statements = [script] if script else []
+            if missing_settings:
+                values = (list(missing_settings), list(missing_settings.values()))
+                statements.insert(0, cursor.mogrify(_SET_ALL, values).decode())
+            if statements:
+                cursor.execute("; ".join(statements))  # in one round trip
         connection.autocommit = False
         if SILENCE_SETTINGS.keys() <= settings.keys():
             connection.start_pings(_create_watchdog(parameters, connection))

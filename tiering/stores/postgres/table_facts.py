@@ -71,6 +71,17 @@ def read_referring_columns(connection: Connection, dataset: Dataset) -> dict[str
     return dict(fetch(connection, statement, (partitions.regclass(dataset.hot_table),)))
 
 
+def count_written_rows(connection: Connection, dataset: Dataset, sample: Sequence[SampledRow]) -> int:
+    """Count the sampled rows that were updated or deleted since. Return 0 if row-level security hides rows."""
+    if fetch_value(connection, "SELECT row_security_active(%s)", (partitions.regclass(dataset.hot_table),)):
+        return 0
+    statement = sql.SQL("SELECT ctid::text, xmin::text FROM {} WHERE ctid = ANY({}::tid[])").format(
+        identifier(dataset.hot_table), sql.Literal([row.ctid for row in sample])
+    )
+    in_place = set(fetch(connection, statement))
+    return sum((row.ctid, row.xmin) not in in_place for row in sample)
+
+
 def _comparable_text(value: sql.Composable, column: Column) -> sql.Composed:
     """Return SQL for a text form of a value that is unchanged by the usual casts between related types."""
     if column.kind in (Kind.TIMESTAMP, Kind.TIMESTAMPTZ, Kind.DATE):

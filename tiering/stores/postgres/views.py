@@ -116,6 +116,16 @@ def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.C
     return {column: sql.SQL("COLLATE ") + sql.Identifier(*collation) for column, *collation in rows}
 
 
+def read_collated_columns(connection: Connection, view: str) -> sql.Composable | None:
+    """Return a view's column definitions with their collations, or None if each has the collation of its type."""
+    listing = """SELECT string_agg(concat(quote_ident(attname), ' ', format_type(atttypid, atttypmod),
+                                          ' COLLATE ' || nullif(attcollation, 0)::regcollation), ', ' ORDER BY attnum)
+                 FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = to_regclass(%s)
+                 HAVING bool_or(attcollation <> typcollation)"""
+    rows = fetch(connection, listing, (regclass(view),))
+    return sql.SQL(rows[0][0]) if rows else None
+
+
 def read_base_types(connection: Connection, types: Mapping[str, str], views: Sequence[str]) -> dict[str, str]:
     """Return column name → base type, for the columns in `types` whose type is a domain or an array of domains.
 

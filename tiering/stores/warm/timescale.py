@@ -28,7 +28,6 @@ from tiering.stores.postgres.connection import (
     Postgres,
     execute,
     execute_format,
-    fetch,
     fetch_one,
     fetch_value,
     identifier,
@@ -42,8 +41,6 @@ _BATCH_BYTES = 64 << 20
 _COMPRESSED_TABLE = """SELECT nspname || '.' || relname FROM _timescaledb_catalog.compression_settings
                        JOIN pg_class c ON c.oid = compress_relid JOIN pg_namespace n ON n.oid = relnamespace
                        WHERE relid = %s::regclass"""
-_COLUMNSTORE_CHUNKS = """SELECT chunk_schema || '.' || chunk_name FROM timescaledb_information.chunks
-                         WHERE hypertable_schema = %s AND hypertable_name = %s AND is_compressed"""
 
 
 class TimescaleWarm:
@@ -55,8 +52,6 @@ class TimescaleWarm:
         execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, table_definition(dataset, columns))
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
-        for (location,) in fetch(connection, _COLUMNSTORE_CHUNKS, tuple(parent.split(".", 1))):
-            _protect_columnstore(connection, location)  # releases up to 0.4.0 froze them
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
         """Return an empty dict, because TimescaleDB compresses chunks in place and needs no separate table."""
@@ -102,7 +97,7 @@ class TimescaleWarm:
         """
         location = record.location
         _unfreeze_chunk(connection, location)
-        # This function (see `_protect_columnstore`) would make the DROP below fail.
+        # This function (see `protect_columnstore`) would make the DROP below fail.
         execute_format(connection, "DROP FUNCTION IF EXISTS warm.keep_chunk({})", location)
         if _is_columnstore(connection, location):
             execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
@@ -125,7 +120,7 @@ class TimescaleWarm:
         execute(
             connection, "SELECT compress_chunk(%s::regclass, if_not_compressed => true)", (regclass(record.location),)
         )
-        _protect_columnstore(connection, record.location)
+        protect_columnstore(connection, record.location)
         execute_format(connection, "ANALYZE {}", record.location)
         return record.location
 
@@ -300,7 +295,7 @@ def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[C
         execute(connection, statement, (str(max(1, _BATCH_BYTES // row_bytes)),))
 
 
-def _protect_columnstore(connection: Connection, location: str) -> None:
+def protect_columnstore(connection: Connection, location: str) -> None:
     """Protect a compressed chunk with triggers instead of freezing it, so that pg_dump can read it.
 
     An empty function that depends on the chunk's row type makes `drop_chunks` and retention policies fail.

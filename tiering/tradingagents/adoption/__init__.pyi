@@ -23,7 +23,6 @@ from .reading import ConversionCounts as ConversionCounts
 from .reading import estimate_copy as estimate_copy
 from .reading import reason_to_stay as reason_to_stay
 from .reading import survey_platform as survey_platform
-from .rederive import rederive_rows as rederive_rows
 from .stores.mongo import PlatformServer as PlatformServer
 from .stores.mongo import platform_at as platform_at
 from .stores.mongo import platform_of as platform_of

@@ -11,6 +11,7 @@ from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.plan.databases import DatabaseRole, DatabaseRoles
 from tiering.tradingagents.adoption.stores import ledger
 from tiering.tradingagents.adoption.stores.mongo import PlatformServer
+from tiering.upgrade.readers.trading_platform import list_adopted_databases
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +38,8 @@ def discover_databases(
     """
     previous = ledger.read_roles(stores)
     if previous is None:
-        marks = ledger.read_progress(stores, platform.address).marks  # of a release before 0.7
-        previous = DatabaseRoles.of_names(set[str]().union(*marks.values()))
+        marks = ledger.read_progress(stores, platform.address).marks
+        previous = DatabaseRoles.of_names(list_adopted_databases(marks))
     platform.discover(previous, choice)
     if is_replaced and next(platform.read("users", {"_id": 1}), None) is None:
         # The server was restored to a time before its live database existed.

@@ -104,8 +104,8 @@ def open_mirror_pass(
 ) -> Iterator[tuple[PlatformReader, MirrorCounts | None]]:
     """Save unchanged copies of the TradingAgents-CN documents, and yield a reader over them and their counts.
 
-    The caller must convert the reader's documents inside the `with` block. If the policy keeps no such copies, as in
-    earlier releases, the reader reads from MongoDB directly and the counts are None.
+    The caller must convert the reader's documents inside the `with` block. If the policy keeps no such copies, the
+    reader reads from MongoDB directly and the counts are None.
     """
     if not has_originals(stores.policies) or not (store := Originals(stores)).is_installed():
         if not scope.is_dry:

@@ -1,9 +1,8 @@
 """Search the contents of the saved TradingAgents-CN documents for a person whose data must be erased.
 
 An erasure normally deletes the rows of the dataset `originals` whose column `subject` holds the person's ID. That
-misses documents that name several users, documents copied by an earlier release, and documents copied before their user
-was known. This module finds such documents, including encrypted documents, so that the erasure can delete them by
-`_id`.
+misses documents that name several users, and documents copied before their user was known. This module finds such
+documents, including encrypted documents, so that the erasure can delete them by `_id`.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from tiering.ingest.files.api import load_file
 from tiering.model import Dataset
-from tiering.query import Connection, open_engine, quote_identifier, quote_literal
+from tiering.query import Connection, exact_member, open_engine, quote_identifier, quote_literal
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -67,7 +67,7 @@ class RowComparison:
         The key includes the timestamp, so duplicates are always in the same batch. The row written last wins.
         """
         time = quote_identifier(self._dataset.time_column)
-        names = ", ".join(map(quote_identifier, self.types))
+        names = ", ".join(map(self._stored_value_sql, self.types))
         key = ", ".join(map(quote_identifier, self._dataset.key))
         for first, last, rows in self._given.parts(PART_CHARACTERS):
             self._engine.register("given", rows)
@@ -85,6 +85,12 @@ class RowComparison:
             self._engine.unregister("there")
             del stored_rows, rows
             pa.default_memory_pool().release_unused()  # or fragmentation adds up to 100 MB
+
+    def _stored_value_sql(self, name: str) -> str:
+        """Return a select item for a column, which includes a value that is stored apart, such as NaN."""
+        column = quote_identifier(name)
+        duckdb_type = "TIMESTAMPTZ" if self.types[name].startswith("timestamp") else "VARCHAR"
+        return f"coalesce({column}::{duckdb_type}, {exact_member(name)}::{duckdb_type}) AS {column}"
 
     def write_differences(self, file: Path, *, is_replacing: bool) -> int:
         """Write the current batch's rows that the dataset lacks to a Parquet file, and return their number.

@@ -58,7 +58,7 @@ class StubGuard:
         """Start polling Tiering's metadata database, and check each collection's records of archived documents.
 
         Also write any markers (the copies of those records in the application's database) that are missing because of a
-        crash or an earlier release.
+        crash.
         """
         threading.Thread(target=self._poll_ledger, args=(open_record,), name="stub record", daemon=True).start()
 

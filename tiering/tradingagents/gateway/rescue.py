@@ -69,8 +69,8 @@ def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dic
     with open_stubs(url) as stubs:
         for namespace in sorted(stubs.namespaces()):
             for stub in stubs.find(namespace, ABSENT, "manifest", "refs"):
-                # A stub of release 0.3.0 has no times of saving. The time in its ObjectId, which is truncated to
-                # seconds, plus one second is their upper bound.
+                # A member's time of saving may be unknown. The time in the stub's ObjectId, which is truncated to
+                # seconds, plus one second is its upper bound.
                 created = (stub["_id"].generation_time - EPOCH) // MICROSECOND
                 until = (at - EPOCH) // MICROSECOND
                 saved_times = (member.saved or created + 10**6 for member in manifest_of(stub).members)

@@ -49,7 +49,7 @@ UNIQUE_ID_LENGTH_MIN = 16
 
 
 def has_originals(policies: Policies) -> bool:
-    """Return whether the policy defines the `originals` dataset, which policies of earlier releases lack."""
+    """Return whether the policy defines the `originals` dataset."""
     return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
 
 

@@ -202,7 +202,7 @@ def research_report(draw: DocumentSampler) -> Document:
         "created_at": draw.at,
         "analysts": ["market", "fundamentals", "news"],
         # A number in the latest version, and a word in earlier ones.
-        "research_depth": 3 if draw.chance(0.3) else draw.rng.choice(DEPTHS),
+        "research_depth": "3" if draw.chance(0.3) else draw.rng.choice(DEPTHS),
         "reports": {name: f"# {name}\n\n{draw.text(size)}" for name in SECTIONS},
         "tokens_used": draw.rng.randrange(200_000),
     }

@@ -124,7 +124,7 @@ class StubResolver:
             # One manifest may name a document by its `_id`, and another by its mask.
             masked_members = by_place.get((mask_id(ref.id), ref.at), []) if has_masked_ids else []
             for member in by_place.get((ref.id, ref.at), []) + masked_members:
-                # The stubs of release 0.3.0 have the version's hash instead of its time of saving.
+                # A member whose time of saving is unknown has the version's hash instead.
                 if saved == member.saved or ref.version == member.version:
                     named[member] = row
                 elif saved > latest_saved.get(member, member.saved):

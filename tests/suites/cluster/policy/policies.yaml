@@ -26,4 +26,4 @@ backup_strategy:
 
 datasets:
   orders: {class: shop, time_column: ts, key: [id, ts], unit: 1d, schema: orders.sql}
-  notes: {class: shop, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d, fields: {body: text}}
+  notes: {class: shop, late: accept, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d, fields: {body: text}}

@@ -263,7 +263,7 @@ def open_ground(
     bucket = f"{name.replace('_', '-')}-lake"
     settings = _create(stack, names, bucket)
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
-    others = [replace(d, state="moves") if d.name == DATASET else d for d in policies.datasets]
+    others = [replace(d, state="moves", late="replace") if d.name == DATASET else d for d in policies.datasets]
     if skips_warm:
         news = next(dataset for dataset in others if dataset.name == DATASET)
         others = [replace(news, policy=replace(news.policy, hot_to_warm=None, warm_to_cold=news.policy.hot_to_warm))]

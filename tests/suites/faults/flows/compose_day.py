@@ -114,6 +114,9 @@ class ComposeCampaign:
         for kind in ("flow_runs", "task_runs"):  # also those that automations have started
             failed = self.api.read_all(kind, **{kind: {"state": {"type": {"any_": ENDED[1:]}}}})
             self.problems += [f"{one['name']}: {one['state']['name']}: {one['state']['message']}" for one in failed]
+        # The seeded history reaches past its retention, so its first expiry is rightly an unusual one.
+        for (dataset,) in self.site.sql("SELECT DISTINCT dataset FROM tiering.move WHERE details ? 'unusual'"):
+            self.site.ok("sweep", "--accept-expiry", dataset)
         for words in (["doctor"], ["fsck", "--deep"]):
             if (done := self.site.tiering(*words)).returncode:
                 self.problems.append(f"{words[0]} exited with {done.returncode}: {done.stdout}")

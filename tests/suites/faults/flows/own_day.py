@@ -31,9 +31,10 @@ from prefect.server.schemas.schedules import CronSchedule
 from tests.suites.faults.flows.schedules import ENDED, Application, has_answer
 from tests.suites.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
+from tests.support.monitor_login import HEADERS, read_page
 from tests.support.servers.prefect_server import serve
 from tests.support.servers.shared_prefect import LOGIN, SharedPrefectServer, add_other_project
-from tests.support.setups.installation import Installation
+from tests.support.setups.installation import OMIT_COLD_ROWS, Installation
 from tests.support.wait import wait_until
 from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack
@@ -111,7 +112,7 @@ class SharedPrefectCampaign:
     def background(self, name: str, *arguments: str) -> Iterator[None]:
         command = [sys.executable, "-m", *arguments]
         log = self.project / f"{name}.log"
-        environment = self.shared.environment(PREFECT_WORKER_QUERY_SECONDS="1")
+        environment = self.shared.environment(PREFECT_WORKER_QUERY_SECONDS="1", TIERING_MONITOR_LOGIN="me:secret")
         process = spawn(ServerCommand(name, command, log, environment, self.project))
         try:
             yield
@@ -173,11 +174,13 @@ class SharedPrefectCampaign:
             self.problems.append(f"{name}: {state['name']}: {state['message']}")
 
     def watch_alerts(self, url: str) -> None:
-        wait_until(lambda: self.stop.is_set() or has_answer(urllib.request.Request(url)), "the monitor answers")
+        wait_until(
+            lambda: self.stop.is_set() or has_answer(urllib.request.Request(url, headers=HEADERS)),
+            "the monitor answers",
+        )
         fired: set[str] = set()
         while not self.stop.wait(LOOK_EVERY):
-            with urllib.request.urlopen(url, timeout=60) as answer:
-                fired.update(re.findall(r"^tiering_alert\{(.*)\} 1", answer.read().decode(), re.MULTILINE))
+            fired.update(re.findall(r"^tiering_alert\{(.*)\} 1", read_page(url), re.MULTILINE))
         self.problems += [f"an alert fired: {one}" for one in sorted(fired)]
 
     def check_result(self) -> None:
@@ -187,7 +190,8 @@ class SharedPrefectCampaign:
         ours = self.tiering("query", totals.format("readings"))["rows"]
         theirs = self.user.sql(totals.format("twin"))
         self.problems += [f"the query gives {ours}, the twin {theirs}"] if ours != [list(theirs[0])] else []
-        counts = [self.user.sql(f"SELECT count(*) FROM {schema}.readings")[0][0] for schema in ("hot", "live")]
+        select = OMIT_COLD_ROWS + "SELECT count(*) FROM {}.readings"
+        counts = [self.user.sql(select.format(schema))[0][0] for schema in ("hot", "live")]
         if (away := [theirs[0][0] - count for count in counts]) != [250, 100]:
             self.problems.append(f"{away} rows have left the hot tier and PostgreSQL, instead of 250 and 100")
         failed = self.shared.api.read_all("task_runs", task_runs={"state": {"type": {"any_": ["FAILED", "CRASHED"]}}})

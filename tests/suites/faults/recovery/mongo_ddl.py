@@ -37,12 +37,6 @@ def read_server(client):
     return state
 
 
-def after_recovery(target, before):
-    """Return the state that a recovery must give: that of the target, with the server's time series untouched."""
-    restored = {namespace: content for namespace, content in target.items() if content[0] != "timeseries"}
-    return restored | {namespace: content for namespace, content in before.items() if content[0] == "timeseries"}
-
-
 def empty_server(client):
     for database in set(client.list_database_names()) - {"admin", "local", "config"}:
         client.drop_database(database)

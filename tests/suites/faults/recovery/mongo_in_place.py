@@ -29,7 +29,7 @@ from pathlib import Path
 from pydantic import SecretStr
 from pymongo import MongoClient, monitoring
 
-from tests.suites.faults.recovery.mongo_ddl import DdlLoad, after_recovery, empty_server, mark_time, read_server
+from tests.suites.faults.recovery.mongo_ddl import DdlLoad, empty_server, mark_time, read_server
 from tests.suites.faults.recovery.mongo_pitr import Archiver
 from tests.suites.faults.rows import OUT, merge
 from tests.support.directory_objects import DirectoryObjects
@@ -122,7 +122,7 @@ def run_round(client, url, catalogue, dice, recoveries: int, counts: Counter[str
     for number, (at, target) in enumerate([moments[0], *dice.sample(moments[1:], recoveries - 1)]):
         plan = plan_recovery([backups], at.isoformat(), {"mongodb": url.get_secret_value()})
         recover = partial(backups.recover, plan.at, url.get_secret_value(), is_approved=True)
-        expected = after_recovery(target, state)
+        expected = target
         since, writes = dice.choice([("", 60), *[(RestorePhase.SWAPPING, 30)] * 3, (RestorePhase.COMMITTED, 8)])
         with MongoServer(url) as server:
             if number % 2 == 0:

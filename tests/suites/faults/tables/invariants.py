@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 from tests.suites.faults.tables.grounds import TableFaultTarget
 from tests.suites.faults.tables.journal import Key
 from tests.suites.faults.verdict import Verdict
+from tests.support.setups.installation import OMIT_COLD_ROWS
 from tiering.errors import NotFound
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.plan.columns import plan_columns
@@ -62,7 +63,7 @@ class Inspector:
         """Hot first, then warm, ledger and cold in one snapshot: a row under way is seen twice, never missed."""
         stores = self.ground.stores
         shape = self.shape
-        select = f"SELECT {shape.selected} FROM live.{shape.dataset}"
+        select = f"{OMIT_COLD_ROWS} SELECT {shape.selected} FROM live.{shape.dataset}"
         layers: list[Rows] = []
         if not stores.is_one_database:
             with stores.hot.transaction("look", "hot", read_only=True) as connection:

@@ -29,7 +29,6 @@ from tiering.errors import TieringError
 from tiering.query.stores.duck import OFFLINE_CONFIG
 
 HERE = Path(__file__).parent
-TPCH_PACKAGES = HERE.parents[3] / ".venv" / "tpch"
 TPCH_SCALE = 0.01
 """15,000 orders with 60,000 items. At half of this, queries 20 and 21 have no rows."""
 
@@ -145,10 +144,9 @@ def is_same_value(value, expected):
 @contextmanager
 def open_tpch(scale):
     """Open a DuckDB database with TPC-H's tables, and with its queries in `benchmark.queries`."""
-    assert TPCH_PACKAGES.is_dir(), f"{TPCH_PACKAGES} is missing; `make test` installs it"
     with tempfile.TemporaryDirectory() as directory:
         file = f"{directory}/tpch.duckdb"
-        environment = os.environ | {"PYTHONPATH": str(TPCH_PACKAGES)}
+        environment = os.environ | {"PYTHONPATH": str(HERE.parents[3])}
         subprocess.run([sys.executable, HERE / "generate_tpch.py", file, str(scale)], env=environment, check=True)
         with duckdb.connect(file, read_only=True, config={**OFFLINE_CONFIG, "threads": 1}) as engine:
             engine.execute("SET enable_progress_bar = false")

@@ -79,7 +79,7 @@ return 1
 
 If another writer's fence exists, the two share it, and it is marked as contended (`+`). Sharing extends the TTL, so the
 old expiry is kept as a deadline for the earlier writers' tokens: `END@` and a Unix time. Otherwise steady writes would
-keep a dead writer's token forever. Clients before 0.4.0 treat a deadline as one more token.
+keep a dead writer's token forever.
 """
 
 UNFENCE_SCRIPT = _make_script("""

@@ -336,12 +336,12 @@ def open_abandoned_journals(root: Path) -> list[WriteJournal]:
 def create_journal(root: Path) -> WriteJournal:
     """Create an empty journal. Raises like `open_journals`."""
     with _lock_root(root):
-        while True:  # a process of an earlier release may take over the new directory first
-            directory = root / uuid.uuid4().hex
-            directory.mkdir(mode=0o700)
-            sync_directory(root)
-            if journal := _lock_journal(directory):
-                return journal
+        directory = root / uuid.uuid4().hex
+        directory.mkdir(mode=0o700)
+        sync_directory(root)
+        journal = _lock_journal(directory)
+        assert journal is not None  # other processes lock the root before they take a journal over
+        return journal
 
 
 def _journal_directories(root: Path) -> list[Path]:

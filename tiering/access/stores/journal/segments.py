@@ -18,10 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tiering.process.files import replace_file
+from tiering.upgrade.readers import client_journal
 
 FORMAT = b"tiering journal 3\n"
-EARLIER_FORMAT = b"tiering journal 2\n"
-"""The first line of segments in the previous format, which differs only in its payloads (write/records.py)."""
 
 _MARKER = b"\xf5rec"  # 0xF5 never occurs in UTF-8
 _HEAD = struct.Struct(">4sIIQ")
@@ -55,7 +54,7 @@ def has_known_format(path: Path) -> bool:
     """Return whether a segment can be read. A file that ends within the format line counts as empty."""
     with path.open("rb") as file:
         line = file.read(len(FORMAT))
-    return FORMAT.startswith(line) or EARLIER_FORMAT.startswith(line)
+    return any(known.startswith(line) for known in (FORMAT, *client_journal.READABLE_FORMATS))
 
 
 def read_segment(data: bytes) -> JournalSegment:
@@ -136,5 +135,5 @@ def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
         file.flush()  # a later write would change the modification time again
         with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
             os.link(path, backup_path)
-        shutil.copystat(path, file.name)  # the modification time dates the records of the earlier format
+        shutil.copystat(path, file.name)  # `decode_record` needs the modification time
     return backup_path

@@ -88,6 +88,7 @@ class LogicalBackups(StoreBackups):
                     with connect_autocommit(url, backup.backup_id) as connection:
                         table_bytes |= measure_dumped_tables(connection, dumped.name)
             empty_views = [remark for remark in remarks if remark.startswith(UNREFRESHED)]
+            empty_views = self.catalogue.without_allowed(self.store, empty_views)
             details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte", empty_views))
             row_counts = _row_counts(manifest)
             details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)
@@ -105,7 +106,7 @@ class LogicalBackups(StoreBackups):
         summary = f"{plural(sum(row_counts), 'row')} in {plural(len(row_counts), 'table')}, verified"
         summary += f", as of {format_time(backup.began_at, TimeStyle.SECOND)}, from backup {backup.backup_id}"
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
-        return RestoreResult("; ".join(filter(None, [summary, omissions, *remarks])))
+        return RestoreResult("; ".join(filter(None, [summary, omissions, *remarks])), omitted=backup.omitted)
 
     @override
     def describe_contents(self, place: str) -> str | None:

@@ -29,7 +29,7 @@ from tiering.backup.vault.encrypted import ReadableStream
 from tiering.context import load_policies
 from tiering.embedded import StackError, find_postgres_bin
 from tiering.model import Dataset
-from tiering.model.backup import LOGICAL_SUFFIX, Backup, BackupKind, StoredObject, StoreName
+from tiering.model.backup import LOGICAL_SUFFIX, OMITTED, Backup, BackupKind, StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.activity import record_store_call
@@ -86,13 +86,15 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
             reading = read_snapshots(snapshots, manifest)
             left_out = _list_left_out(manifest, list_databases(snapshots[0]))
 
-        omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
+        omitted = [relation for dumped in manifest for relation in dumped.omitted]
+        omissions = describe_omitted(omitted)
         facts = {
             "format_version": FORMAT_VERSION,
             "server_version": server_version,
             "pg_dump_version": major_version(tools.bin),
             "consistency": CONSISTENCY + (f"; {omissions}" if omissions else ""),
             "left_out": left_out,
+            OMITTED: omitted,
         }
         objects = (catalogue.vault.put(f"{prefix}manifest", manifest_to_json(manifest)), *parts)
         ended_at = now + timedelta(seconds=time.monotonic() - started_at)

@@ -1,46 +1,52 @@
-"""Pause TTL deletions on a restored MongoDB server, and count the documents that they would remove.
+"""Keep the TTL indexes of a restored MongoDB copy from deleting documents, until the copy replaces production.
 
-TTL indexes use the current time, not the time to which the server was restored.
+A TTL index uses the current time, not the time to which the server was restored. The copy therefore gets its indexes
+without their TTL. The server parameter `ttlMonitorEnabled` is not used: it does not survive a restart or an election,
+and managed services do not let users set it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from datetime import datetime, timedelta
-from typing import Any
-
-from bson import DatetimeMS
+from collections.abc import Iterable, Mapping
 
 from tiering.backup.stores.mongo.replay import CollectionContent
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.connection import MongoServer
+from tiering.stores.mongo.server import dump
+from tiering.stores.mongo.server.connection import MongoServer, SuspendedTtl
 
-RESUME_TTL = "db.adminCommand({setParameter: 1, ttlMonitorEnabled: true})"
-WARNING_PERIOD = timedelta(hours=1)
-
-
-def enable_ttl(server: MongoServer, is_enabled: bool) -> bool:
-    """Turn TTL deletions on or off on a MongoDB primary until it restarts, and return whether they were on before."""
-    with map_errors("set ttlMonitorEnabled on", server.name):
-        return bool(server.client.admin.command("setParameter", 1, ttlMonitorEnabled=is_enabled)["was"])
+_TTL = "expireAfterSeconds"
+_CONVERTS_VERSION_MIN = 6
+"""The first major version of MongoDB whose `collMod` can turn an ordinary index into a TTL index."""
+_LONGEST_TTL_SECONDS = 2**31 - 1
+"""68 years. On older servers, a suspended TTL index gets this TTL."""
 
 
-def count_expiring(server: MongoServer, contents: Mapping[str, CollectionContent]) -> dict[str, int]:
-    """Count the documents that have expired or will within `WARNING_PERIOD`, for each collection that has any."""
-    deadline = server.clock() + WARNING_PERIOD
-    counts = {}
+def suspend_ttl(server: MongoServer, contents: Mapping[str, CollectionContent]) -> list[SuspendedTtl]:
+    """Remove the TTLs from the definitions of collections whose indexes are not built yet, and return those TTLs."""
+    major_version = int(str(server.read_server_info()["version"]).partition(".")[0])
+    suspended: list[SuspendedTtl] = []
     for namespace, content in sorted(contents.items()):
-        if filters := list(_expiry_filters(content, deadline)):
-            with map_errors("count expiring documents of", namespace):
-                counts[namespace] = server.collection(content.stored_as).count_documents({"$or": filters})
-    return {namespace: count for namespace, count in counts.items() if count}
+        if _TTL in content.options:  # a clustered collection has its TTL among its options
+            suspended.append({"namespace": namespace, "index": "", "seconds": content.options.pop(_TTL)})
+        for name, index in content.indexes.items():
+            if _TTL not in index:
+                continue
+            inactive_index = dict(index)
+            suspended.append({"namespace": namespace, "index": name, "seconds": inactive_index.pop(_TTL)})
+            if major_version < _CONVERTS_VERSION_MIN:
+                inactive_index[_TTL] = _LONGEST_TTL_SECONDS
+            content.indexes[name] = inactive_index
+    return suspended
 
 
-def _expiry_filters(content: CollectionContent, deadline: datetime) -> Iterator[dict[str, Any]]:
-    # A clustered collection has its TTL among its options, where it applies to `_id`.
-    clustered_index: Mapping[str, Any] = {"key": {"_id": 1}, **content.options}
-    for index in (*content.indexes.values(), clustered_index):
-        seconds = index.get("expireAfterSeconds")
-        if isinstance(seconds, int | float) and 0 <= seconds < 2**31:  # it may be "off" or NaN
-            cutoff = DatetimeMS(int((deadline.timestamp() - seconds) * 1000))
-            yield {"$and": [{next(iter(index["key"])): {"$lte": cutoff}}, index.get("partialFilterExpression", {})]}
+def resume_ttl(server: MongoServer, suspended: Iterable[SuspendedTtl]) -> None:
+    """Give indexes their TTLs back, except where someone has dropped the index or set another TTL. Idempotent."""
+    for ttl in suspended:
+        collection = server.collection(ttl["namespace"])
+        with map_errors("list indexes", ttl["namespace"]):
+            options = collection.options()
+            index = collection.index_information().get(ttl["index"])
+        if not ttl["index"] and "clusteredIndex" in options and _TTL not in options:
+            dump.modify_collection(server, ttl["namespace"], {_TTL: ttl["seconds"]})
+        elif index is not None and index.get(_TTL) in (None, _LONGEST_TTL_SECONDS):
+            dump.modify_collection(server, ttl["namespace"], {"index": {"name": ttl["index"], _TTL: ttl["seconds"]}})

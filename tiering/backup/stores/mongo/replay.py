@@ -4,8 +4,7 @@ Updates are applied in memory and written in batches of a thousand entries, each
 built at the end, because intermediate states may violate a unique index that the final state satisfies. The caller
 chooses where each collection is stored, and afterwards gives them their names and creates the views (`staging.py`).
 
-`applyOps` is not used: it is an internal command that needs privileges beyond `root`, and it does not accept the
-entries of archives written from SecantusDB.
+`applyOps` is not used: it is an internal command that needs privileges beyond `root`.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ from tiering.backup.stores.mongo.replayable import (
     command_name,
     describe_unknown,
 )
+from tiering.backup.stores.mongo.time_series import change_granularity, has_measurements
 from tiering.errors import CorruptCopy, Unsupported
 from tiering.model.text import plural
 from tiering.stores.bson import edit
@@ -34,23 +34,25 @@ from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import (
     ADMIN_DATABASE,
+    BUCKETS_PREFIX,
     CODEC,
     UNSAVED_DATABASES,
     CollectionShape,
     MongoServer,
-    is_user_collection,
+    is_backed_up,
+    is_buckets,
+    public_namespace,
     split_namespace,
 )
 from tiering.stores.mongo.server.entries import OplogEntry, nested_operations, parse_entry
 from tiering.stores.mongo.server.position import OplogPosition
+from tiering.upgrade.readers import secantusdb_oplog
 
 _CHUNK_ENTRIES = 1000
 _CHUNK_BYTES = 16 << 20
 _CACHE_BYTES = 64 << 20
 _VIEWS = "system.views"
 """The collection in which MongoDB stores view definitions. It appears in the oplog, but clients cannot write it."""
-_BUCKETS = "system.buckets."
-"""The name prefix of the internal collections in which MongoDB stores the data of time series collections."""
 _HASH_MODULUS = 2**64
 
 
@@ -63,7 +65,7 @@ class ReplayRules:
         lifts_caps: Whether capped collections get their size limits only after the replay. This needs an oplog that
             records every eviction. Otherwise the restored server evicts documents itself, and these collections cannot
             be verified.
-        time_series: The time series collections, which the backup does not include.
+        time_series: The time series collections that the backup does not include.
     """
 
     has_admin: bool = True
@@ -112,7 +114,7 @@ class OplogReplay:
 
     Attributes:
         contents: the expected contents of each collection, by namespace.
-        time_series: the time series collections, whose entries are skipped.
+        time_series: the time series collections whose entries are skipped.
         entries: the number of entries applied.
         deletions: the number of applied entries that deleted a document, by namespace.
         at: the oplog position of the last entry applied.
@@ -144,7 +146,7 @@ class OplogReplay:
         content = CollectionContent.from_shape(shape)
         self.contents[shape.namespace] = content
         if shape.kind == "collection":
-            options = dict(shape.options)
+            options = {} if is_buckets(shape.namespace) else dict(shape.options)  # see time_series.py
             if content.is_capped and self._rules.lifts_caps:
                 options.pop("max", None)
                 options["size"] = dump.LIFTED_CAPS["size"]
@@ -196,8 +198,8 @@ class OplogReplay:
     def finish(self) -> None:
         """Finish the oplog replay: write the buffered changes, build the indexes and set the collection options."""
         self.flush()
-        for content in self.contents.values():
-            if content.kind == "collection":
+        for namespace, content in self.contents.items():
+            if content.kind == "collection" and not is_buckets(namespace):
                 dump.create_indexes(self._server, content.stored_as, list(content.indexes.values()), content.options)
                 dump.set_late_options(self._server, content.stored_as, content.options)
 
@@ -227,9 +229,8 @@ class OplogReplay:
 
     def _is_restored(self, namespace: str) -> bool:
         database, name = split_namespace(namespace)
-        return (
-            database not in self._skipped_databases and is_user_collection(name) and namespace not in self.time_series
-        )
+        is_skipped = database in self._skipped_databases or public_namespace(namespace) in self.time_series
+        return is_backed_up(name) and not is_skipped
 
     def _apply_entry(self, entry: OplogEntry, size: int) -> None:
         if cause := describe_unknown(entry):
@@ -266,19 +267,24 @@ class OplogReplay:
         elif name == "drop":
             self._drop_namespace(f"{entry.database}.{command[name]}")
             # A time series collection ends with its buckets. From MongoDB 9 on, it has no view.
-            self.time_series.discard(f"{entry.database}.{command[name].removeprefix(_BUCKETS)}")
+            self.time_series.discard(public_namespace(f"{entry.database}.{command[name]}"))
+        elif name == "upgradeDowngradeViewlessTimeseries":
+            self._drop_namespace(f"{entry.database}.{BUCKETS_PREFIX}{command[name]}")
+            self.time_series.add(f"{entry.database}.{command[name]}")
         elif name in COLLECTION_COMMANDS and self._is_restored(namespace := f"{entry.database}.{command[name]}"):
             self._apply_collection_command(namespace, name, command)
 
     def _apply_collection_command(self, namespace: str, name: str, command: Mapping[str, Any]) -> None:
         match name:
-            case "create" if "timeseries" in command:
+            case "create" if "timeseries" in command and not is_buckets(namespace):  # from MongoDB 9 on
                 self.time_series.add(namespace)
             case "create":
                 self._apply_create(namespace, command)
             case "createIndexes" | "commitIndexBuild":
                 self._add_indexes(namespace, command)
-            case "startIndexBuild" | "abortIndexBuild":  # the dumps of 0.3.0 and earlier list unfinished indexes
+            case (
+                "startIndexBuild" | "abortIndexBuild"
+            ):  # an index exists only from its commit on, whatever the dump lists
                 for index in command.get("indexes", ()):
                     self._drop_indexes(namespace, index["name"])
             case "dropIndexes" | "deleteIndexes":
@@ -328,10 +334,10 @@ class OplogReplay:
         self.flush()
         document = bson.decode(entry.document, CODEC)
         namespace = str(document.get("_id", "")) or edit.decode_string(entry.document_id)
+        if str(document.get("viewOn")).startswith(BUCKETS_PREFIX):
+            return  # this view is created together with its buckets
         self._drop_namespace(namespace)
-        if str(document.get("viewOn")).startswith(_BUCKETS):
-            self.time_series.add(namespace)
-        elif entry.kind != "d":
+        if entry.kind != "d":
             options = {key: value for key, value in document.items() if key != "_id"}
             self.contents[namespace] = CollectionContent("view", options)
 
@@ -355,6 +361,7 @@ class OplogReplay:
             return
         if not self._is_restored(old):
             return
+        self.time_series.discard(public_namespace(new))
         if old not in self.contents:
             raise CorruptCopy(
                 "replay",
@@ -386,6 +393,8 @@ class OplogReplay:
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
                     content.indexes[str(value["name"])] = _modified_index(index, value)
+            elif key == "timeseries":
+                content.options[key] = change_granularity(content.options.get(key, {}), value)
             elif key in dump.CAP_OPTIONS:
                 content.options[dump.CAP_OPTIONS[key]] = value
                 if self._evicts(content):  # the limits determine which later documents are kept
@@ -509,7 +518,9 @@ class OplogReplay:
             return None
         if entry.kind == "d":
             return None
-        return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
+        if self._may_be_newer and is_buckets(entry.namespace) and has_measurements(document, entry.change):
+            return document
+        return secantusdb_oplog.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
 
     def _mismatch_error(self, entry: OplogEntry, text: str) -> CorruptCopy:
         hint = (
@@ -522,7 +533,9 @@ class OplogReplay:
         content = self.contents[namespace]
         for documents, sign in ((old_docs, -1), (added, 1)):
             if documents:
-                fingerprint = hash_batches([RawBatch.from_documents(list(map(_move_id_first, documents)))])
+                fingerprint = hash_batches(
+                    [RawBatch.from_documents(list(map(secantusdb_oplog.move_id_first, documents)))]
+                )
                 content.count += sign * fingerprint.row_count
                 content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _HASH_MODULUS
 
@@ -548,17 +561,6 @@ def _modified_index(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict
     if modified.get("unique"):
         modified.pop("prepareUnique", None)
     return modified
-
-
-def _move_id_first(document: bytes) -> bytes:
-    """Return a BSON document with `_id` as its first field, which is how mongod stores it.
-
-    SecantusDB, the MongoDB substitute of earlier releases, logged inserts with `_id` wherever the client had put it.
-    """
-    if document[5:9] == b"_id\0":
-        return document
-    fields = edit.split_fields(document)
-    return edit.join_fields({b"_id": fields.pop(b"_id"), **fields}) if b"_id" in fields else document
 
 
 def _without_duplicates(batch: RawBatch, duplicates: list[Element]) -> RawBatch:

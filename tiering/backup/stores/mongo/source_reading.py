@@ -14,7 +14,7 @@ from tiering.backup.plan.source_inventory import SourceItem, SourceReading, desc
 from tiering.errors import AccessDenied, TieringError
 from tiering.hooks.loader import load_platform
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, is_user_collection
+from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, is_backed_up
 from tiering.stores.mongo.server.inventory import list_collections
 
 COUNTED_MAX = 10_000
@@ -38,7 +38,7 @@ def read_collections(server: MongoServer, *, has_oplog: bool, recounted: Collect
     unread_names = []
     for database, collections in listings.items():
         for name, listing in collections.items():
-            if listing["type"] != "collection" or not is_user_collection(name):
+            if listing["type"] != "collection" or not is_backed_up(name):
                 continue
             namespace = f"{database}.{name}"
             try:

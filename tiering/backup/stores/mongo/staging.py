@@ -14,7 +14,7 @@ from __future__ import annotations
 import itertools
 import logging
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
@@ -22,7 +22,7 @@ from typing import Any
 
 from pymongo import ReturnDocument
 
-from tiering.backup.stores.mongo import namespaces
+from tiering.backup.stores.mongo import namespaces, time_series
 from tiering.backup.stores.mongo.replay import CollectionContent
 from tiering.errors import CommitConflict
 from tiering.stores.mongo.errors import map_errors
@@ -35,6 +35,8 @@ from tiering.stores.mongo.server.connection import (
     CollectionShape,
     MongoServer,
     OplogHistoryId,
+    is_buckets,
+    public_namespace,
     split_namespace,
 )
 from tiering.stores.mongo.server.inventory import list_collections
@@ -65,13 +67,19 @@ class _SwapStep:
 
     Attributes:
         stored_as: The collection's temporary name. Empty for a view.
-        options: The definition of a view, or the size limits of a capped collection.
+        options: The definition of a view or a time series collection, or the size limits of a capped collection.
     """
 
     namespace: str
     is_old: bool
     stored_as: str
     options: Mapping[str, Any]
+
+
+def _options_to_move(
+    namespace: str, options: Mapping[str, Any], indexes: Iterable[Mapping[str, Any]]
+) -> dict[str, Any]:
+    return time_series.describe_series(options, indexes) if is_buckets(namespace) else dump.caps_of(options)
 
 
 def read_restore_phase(server: MongoServer) -> RestorePhase | None:
@@ -146,6 +154,8 @@ class StagedRestore:
             self._update_head()
             if not step.is_old:
                 self._give_name(step)
+            elif is_buckets(step.namespace):
+                self._set_series_aside(step)
             elif step.stored_as:
                 namespaces.move_collection(self.server, step.namespace, step.stored_as, step.options)
             else:
@@ -218,13 +228,33 @@ class StagedRestore:
                 # spelling, the old collections have to leave their database.
                 may_stay = spellings.get(shape.database.lower(), shape.database) == shape.database
                 stored_as = self._next_name(shape.database if may_stay else RECOVERY_DATABASE, "old")
-                yield _SwapStep(shape.namespace, True, stored_as, dump.caps_of(shape.options))
+                options = _options_to_move(shape.namespace, shape.options, shape.indexes)
+                yield _SwapStep(shape.namespace, True, stored_as, options)
         for namespace, content in contents.items():
-            options = content.options if content.kind == "view" else dump.caps_of(content.options)
+            options = content.options
+            if content.kind != "view":
+                options = _options_to_move(namespace, content.options, content.indexes.values())
             yield _SwapStep(namespace, False, content.stored_as, options)
 
+    def _set_series_aside(self, step: _SwapStep) -> None:
+        namespaces.create_collection(self.server, step.stored_as, {})
+        time_series.copy_buckets(self.server, step.namespace, step.stored_as)
+        dump.drop(self.server, step.namespace)
+
+    def _put_series_in_place(self, step: _SwapStep) -> None:
+        """Copy staged buckets into their time series collection. An undo may find either copy incomplete."""
+        if not namespaces.collection_exists(self.server, step.namespace):
+            namespaces.create_collection(self.server, step.namespace, step.options["options"])
+        time_series.copy_buckets(self.server, step.stored_as, step.namespace)
+        if not step.is_old:
+            time_series.require_same_buckets(self.server, step.stored_as, step.namespace)
+        time_series.finish_series(self.server, step.namespace, step.options)
+        dump.drop(self.server, step.stored_as)
+
     def _give_name(self, step: _SwapStep) -> None:
-        if step.stored_as:
+        if is_buckets(step.namespace):
+            self._put_series_in_place(step)
+        elif step.stored_as:
             namespaces.move_collection(self.server, step.stored_as, step.namespace, step.options)
         else:
             namespaces.create_collection(self.server, step.namespace, step.options)
@@ -233,6 +263,10 @@ class StagedRestore:
         """Reverse one rename of a MongoDB restore. This works even if the rename or its reversal was interrupted."""
         if not step.is_old:
             namespaces.drop_if_exists(self.server, step.namespace)
+        elif is_buckets(step.namespace):
+            if namespaces.collection_exists(self.server, step.stored_as):
+                self._vacate_series_name(step)
+                self._put_series_in_place(step)
         elif not namespaces.collection_exists(self.server, step.namespace):
             if not step.stored_as or namespaces.collection_exists(self.server, step.stored_as):
                 self._give_name(step)
@@ -250,11 +284,20 @@ class StagedRestore:
             dump.drop(self.server, step.stored_as)
             return
 
-        # An application's write has created the collection again. Its documents may exist nowhere else.
-        kept_as = f"{step.namespace}.during-restore-{secrets.token_hex(4)}"
-        dump.rename_collection(self.server, step.namespace, kept_as)
-        log.warning("%s was created again during the restore; those documents are now in %s", step.namespace, kept_as)
+        self._keep_recreated(step.namespace)
         self._give_name(step)
+
+    def _vacate_series_name(self, step: _SwapStep) -> None:
+        namespace = public_namespace(step.namespace)
+        has_buckets = namespaces.collection_exists(self.server, step.namespace)
+        if not has_buckets and namespaces.collection_exists(self.server, namespace):
+            self._keep_recreated(namespace)
+
+    def _keep_recreated(self, namespace: str) -> None:
+        # An application's write has created the collection again. Its documents may exist nowhere else.
+        kept_as = f"{namespace}.during-restore-{secrets.token_hex(4)}"
+        dump.rename_collection(self.server, namespace, kept_as)
+        log.warning("%s was created again during the restore; those documents are now in %s", namespace, kept_as)
 
     def _next_name(self, database: str, role: str) -> str:
         return f"{database}.{STAGING_PREFIX}{self.token}.{role}.{next(self._numbers)}"

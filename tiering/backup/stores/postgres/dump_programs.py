@@ -69,7 +69,7 @@ def open_dump(
     options = ["--format=custom", "--compress=0", "--no-subscriptions", f"--lock-wait-timeout={LOCK_WAIT_SECONDS}s"]
     options.append(f"--snapshot={fetch_value(snapshot, 'SELECT pg_export_snapshot()')}")
     options += [f"--exclude-table={relation}" for relation in dumped.omitted]
-    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, as warm chunks were up to 0.4.0.
+    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, whoever has frozen it.
     # Only a superuser can turn that off. INSERT statements are the last resort, because they restore -0.0 as 0.
     startup_options = ""
     if dumped.has_timescale and fetch_value(snapshot, "SHOW is_superuser") == "on" and not is_behind_pooler(snapshot):

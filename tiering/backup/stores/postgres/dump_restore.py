@@ -28,7 +28,6 @@ from tiering.backup.stores.postgres.dump_programs import DumpArchive, list_defin
 from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_tables
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.model.backup import UNREFRESHED
-from tiering.model.time_settings import SqlSettings
 from tiering.stores.postgres.connection import Postgres, classify_sqlstate, execute, fetch, fetch_value, map_errors
 from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
 from tiering.stores.postgres.time_settings import read_database_times
@@ -362,7 +361,7 @@ def _restore_settings(connection: Connection, dumped: DumpedDatabase, use: DumpU
     is_zone_restored = any(setting.startswith("TimeZone=") for _, setting in dumped.settings)
     if use is DumpUse.PRIMARY and dumped.times and not is_zone_restored:
         times = read_database_times(connection)
-        if SqlSettings(times, dumped.times).has_other_zone:
+        if not times.has_same_zone(dumped.times):
             yield f"the time zone is {times.time_zone} instead of {dumped.times.time_zone}"
     template = "SELECT pg_catalog.set_config({}, {}, true); ALTER {} DATABASE {} SET {} FROM CURRENT"
     for role, setting in dumped.settings:

@@ -4,7 +4,7 @@ pg_verifybackup is not used: older versions reject newer manifests, some package
 backup on disk. Here each file is hashed while it is extracted.
 
 The checksum is CRC32C, PostgreSQL's default. It only has to detect accidents, because the backup's encryption already
-protects every byte against tampering. Backups of releases before 0.5.0 use SHA-256.
+protects every byte against tampering. A manifest names each file's algorithm, and SHA-256 is accepted too.
 """
 
 from __future__ import annotations

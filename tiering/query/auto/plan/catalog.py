@@ -31,7 +31,7 @@ class TypeInfo:
         name: Its name in the list of equivalents, such as `int4`. All enums are ENUM, and `varchar` is `text`.
         sql: Its name in a cast.
         has_text_cast: Whether its cast to text, which is what Tiering stores, may differ from its printed form.
-        labels: An enum's labels, by their OIDs.
+        labels: An enum's labels in their order, by their OIDs.
     """
 
     name: str

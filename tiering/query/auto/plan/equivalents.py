@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import permutations, product
 
 from tiering.query.auto.plan.catalog import ENUM
@@ -35,6 +35,8 @@ class Sql:
         type: The name of its type in PostgreSQL.
         scale: The decimal places of a `numeric`, or None if they depend on the data.
         typmod: PostgreSQL's type modifier of a column, which holds the length of a `char(n)`.
+        labels: The labels of an enum, in their order.
+        stored_text: For a value of a `numeric` column that is stored as text, the SQL of that text.
     """
 
     text: str
@@ -42,6 +44,12 @@ class Sql:
     scale: int | None = None
     constant: Constant | None = None
     typmod: int = -1
+    labels: tuple[str, ...] = ()
+    stored_text: str = ""
+
+    def read_as(self, text: str) -> Sql:
+        """Describe this result column of a subquery, when it is read with the SQL `text`."""
+        return replace(self, text=text, constant=None, stored_text="")
 
 
 Writer = Callable[[Sequence[Sql], str], str | None]
@@ -54,7 +62,6 @@ class Equivalent:
 
     Attributes:
         sql: A template in which `{0}` is the first argument, or a function that writes the SQL.
-        is_as_written: Whether DuckDB gives the same result for PostgreSQL's own spelling, without the translation.
         scale: Computes the decimal places of a `numeric` result from the arguments.
         takes_any_numeric: Whether the arguments may have decimal places that depend on the data.
         collation: What the text's collation must be like: "equal", "order" or "case".
@@ -63,16 +70,11 @@ class Equivalent:
     """
 
     sql: str | Writer
-    is_as_written: bool | Callable[[Sequence[Sql], str], bool] = True
     scale: Callable[[Sequence[Sql]], int | None] = lambda _: 0
     takes_any_numeric: bool = False
     collation: str = "equal"
     uses_zone: bool = False
     argument: str = "{0}"
-
-    def holds_as_written(self, arguments: Sequence[Sql], zone: str) -> bool:
-        """Return whether DuckDB needs no translation for these arguments in this time zone."""
-        return self.is_as_written if isinstance(self.is_as_written, bool) else self.is_as_written(arguments, zone)
 
     def write(self, arguments: Sequence[Sql], zone: str) -> str | None:
         """Return the SQL for DuckDB, or None if this entry does not cover these arguments."""
@@ -97,17 +99,30 @@ def _integer_in(argument: Sql, allowed: range) -> bool:
     return (text := _constant_of(argument)) is not None and int(text) in allowed
 
 
+def sort_key(value: Sql) -> str:
+    """Return SQL that sorts as a value does: the value itself, or the position of an enum's label."""
+    if value.type != ENUM:
+        return value.text
+    return f"enum_code(CAST({value.text} AS ENUM({', '.join(map(quote_text, value.labels))})))"
+
+
+def _order_enums(operator: str) -> Writer:
+    return lambda arguments, _: f"({sort_key(arguments[0])} {operator} {sort_key(arguments[1])})"
+
+
 def _comparisons() -> Entries:
     pairs = [(name, name) for name in ORDERED_TYPES]
     pairs += [*permutations(INTEGERS, 2), ("date", "timestamp"), ("timestamp", "date")]
     for operator, (left, right) in product(COMPARISONS, pairs):
         collation = "equal" if operator in EQUALITIES else "order"
-        entry = Equivalent(f"({{0}} {operator} {{1}})", takes_any_numeric=True, collation=collation)
+        template = f"({{0}} {operator} {{1}})"
+        writer = _order_enums(operator) if left == ENUM and operator not in EQUALITIES else template
+        entry = Equivalent(writer, takes_any_numeric=True, collation=collation)
         yield f"{left} {operator} {right}", entry
     for operator, (left, right) in product(COMPARISONS, permutations(("float4", "float8"))):
-        # As written, DuckDB would round a constant to `real`, instead of widening the column.
+        # DuckDB would round a constant to `real`, instead of widening the column.
         sql = f"(CAST({{0}} AS DOUBLE) {operator} CAST({{1}} AS DOUBLE))"
-        yield f"{left} {operator} {right}", Equivalent(sql, is_as_written=False)
+        yield f"{left} {operator} {right}", Equivalent(sql)
 
 
 def _integers() -> Entries:
@@ -117,11 +132,11 @@ def _integers() -> Entries:
         second = f"CAST({{1}} AS {result})"
         for operator in "+-*":
             yield f"{left} {operator} {right}", Equivalent(f"({first} {operator} {second})")
-        yield f"{left} / {right}", Equivalent(f"(CASE WHEN {{1}} = 0 THEN {FAIL} ELSE {first} // {second} END)", False)
+        yield f"{left} / {right}", Equivalent(f"(CASE WHEN {{1}} = 0 THEN {FAIL} ELSE {first} // {second} END)")
         if left == right:
             yield (
                 f"{left} % {right}",
-                Equivalent(f"(CASE WHEN {{1}} = 0 THEN {FAIL} ELSE {first} % {second} END)", False),
+                Equivalent(f"(CASE WHEN {{1}} = 0 THEN {FAIL} ELSE {first} % {second} END)"),
             )
         else:
             yield f"{left}({right})", Equivalent(f"CAST({{0}} AS {DUCKDB_TYPES[left]})")
@@ -160,7 +175,7 @@ def _decimals() -> Entries:
         scale = _combine_scales(combine)
         yield (
             f"numeric {operator} numeric",
-            Equivalent(f"({{0}} {operator} {{1}})", True, scale, takes_any_numeric=True),
+            Equivalent(f"({{0}} {operator} {{1}})", scale, takes_any_numeric=True),
         )
     yield "- numeric", Equivalent("(- {0})", scale=_first_scale)
     yield "abs(numeric)", Equivalent("abs({0})", scale=_first_scale)
@@ -182,7 +197,7 @@ def _floats() -> Entries:
     for operator in "+-":
         yield f"float8 {operator} float8", Equivalent(_checked_float(f"({{0}} {operator} {{1}})"))
     yield "float8 * float8", Equivalent(_checked_float("({0} * {1})", "{0} * {1} = 0 AND {0} <> 0 AND {1} <> 0"))
-    yield "float8 / float8", Equivalent(_checked_float("({0} / {1})", "{1} = 0 OR {0} / {1} = 0 AND {0} <> 0"), False)
+    yield "float8 / float8", Equivalent(_checked_float("({0} / {1})", "{1} = 0 OR {0} / {1} = 0 AND {0} <> 0"))
     yield "- float8", Equivalent("(- {0})")
     yield "float8(float4)", Equivalent("CAST({0} AS DOUBLE)")
     for name in ("abs", "floor", "ceil"):
@@ -220,7 +235,7 @@ def _texts() -> Entries:
     yield "starts_with(text, text)", Equivalent("starts_with({0}, {1})")
     yield "strpos(text, text)", Equivalent("strpos({0}, {1})")
     yield "replace(text, text, text)", Equivalent("replace({0}, {1}, {2})")
-    yield "btrim(text)", Equivalent("trim({0}, ' ')", is_as_written=False)
+    yield "btrim(text)", Equivalent("trim({0}, ' ')")
     for name in ("left", "right"):
         yield f"{name}(text, int4)", Equivalent(_with_positions(name, [0]))
     for name in ("substring", "substr"):
@@ -228,7 +243,7 @@ def _texts() -> Entries:
         yield f"{name}(text, int4, int4)", Equivalent(_with_positions("substring", [1, 0]))
     for name in ("lower", "upper"):
         sql = f"(CASE WHEN strlen({{0}}) > length({{0}}) THEN {FAIL} ELSE {name}({{0}}) END)"  # ASCII only
-        yield f"{name}(text)", Equivalent(sql, is_as_written=False, collation="case")
+        yield f"{name}(text)", Equivalent(sql, collation="case")
 
 
 def convert_zone(time: str, zone: str) -> str:
@@ -310,21 +325,6 @@ def _shift(sign: int) -> Writer:
     return write
 
 
-def _has_one_step(arguments: Sequence[Sql], zone: str) -> bool:
-    """DuckDB adds an interval's hours before its days, which matters if the clocks are changed in between."""
-    time, interval = arguments
-    months, days, microseconds = interval.constant.interval_parts if interval.constant else (0, 0, 0)
-    return time.type != "timestamptz" or zone == "UTC" or not ((months or days) and microseconds)
-
-
-def _is_not_year(arguments: Sequence[Sql], _zone: str) -> bool:
-    return _constant_of(arguments[0]) != "year"
-
-
-def _is_not_a_repeated_hour(arguments: Sequence[Sql], zone: str) -> bool:
-    return arguments[1].type != "timestamptz" or zone == "UTC" or _constant_of(arguments[0]) != "hour"
-
-
 def _at_time_zone(arguments: Sequence[Sql], _zone: str) -> str | None:
     zone = _constant_of(arguments[0])
     return None if zone is None else convert_zone(arguments[1].text, zone)
@@ -341,13 +341,13 @@ def _local_part(duckdb_type: str) -> Writer:
 def _times() -> Entries:
     for name in ("date", "timestamp", "timestamptz"):
         is_zoned = name == "timestamptz"
-        yield f"{name} + interval", Equivalent(_shift(1), _has_one_step, uses_zone=is_zoned)
-        yield f"{name} - interval", Equivalent(_shift(-1), _has_one_step, uses_zone=is_zoned)
-        yield f"extract(text, {name})", Equivalent(_extract("DECIMAL(18, 0)"), _is_not_year, uses_zone=is_zoned)
+        yield f"{name} + interval", Equivalent(_shift(1), uses_zone=is_zoned)
+        yield f"{name} - interval", Equivalent(_shift(-1), uses_zone=is_zoned)
+        yield f"extract(text, {name})", Equivalent(_extract("DECIMAL(18, 0)"), uses_zone=is_zoned)
         if name != "date":
-            yield f"date_trunc(text, {name})", Equivalent(_truncate, _is_not_a_repeated_hour, uses_zone=is_zoned)
-            yield f"date_part(text, {name})", Equivalent(_extract("DOUBLE"), _is_not_year, uses_zone=is_zoned)
-            yield f"to_char({name}, text)", Equivalent(_format_time, is_as_written=False, uses_zone=is_zoned)
+            yield f"date_trunc(text, {name})", Equivalent(_truncate, uses_zone=is_zoned)
+            yield f"date_part(text, {name})", Equivalent(_extract("DOUBLE"), uses_zone=is_zoned)
+            yield f"to_char({name}, text)", Equivalent(_format_time, uses_zone=is_zoned)
             yield f"timezone(text, {name})", Equivalent(_at_time_zone)
             yield f"date({name})", Equivalent(_local_part("DATE"), uses_zone=is_zoned)
         if name != "timestamptz":
@@ -370,7 +370,7 @@ def _aggregates() -> Entries:
             for edge in ("min", "max"):
                 yield (
                     f"{edge}({name})",
-                    Equivalent("{0}", True, _first_scale, takes_any_numeric=True, collation="order"),
+                    Equivalent("{0}", _first_scale, takes_any_numeric=True, collation="order"),
                 )
     for name in ("int2", "int4"):
         yield f"sum({name})", Equivalent("CAST({0} AS BIGINT)")

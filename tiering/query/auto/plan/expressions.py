@@ -48,14 +48,11 @@ class ExpressionTranslator:
     """Translates the expressions of one SELECT.
 
     Attributes:
-        is_as_written: Whether to accept only what DuckDB evaluates correctly without a translation. The SQL that is
-            returned is then of no use. Sort orders and time zones are accepted, because differences.py checks them.
         placeholder: The value that `CASE value WHEN …` compares.
     """
 
     catalog: StatementCatalog
     scope: QueryScope
-    is_as_written: bool
     placeholder: Sql | None = None
 
     def translate(self, node: PgNode) -> Sql:
@@ -63,9 +60,7 @@ class ExpressionTranslator:
         kind = self.catalog.types[type_of(node)]
         if node[TAG] == "CONST":
             return _constant_sql(decode_constant(node, kind))
-        if self.is_as_written and postgres_sql.is_current_time(node, self.catalog):
-            return Sql("now()", kind.name)
-        if not self.is_as_written and postgres_sql.is_constant(node, self.catalog):
+        if postgres_sql.is_constant(node, self.catalog):
             return _constant_sql(postgres_sql.evaluate_constant(node, self.catalog))
         result = self._translate_construct(node, kind.name)
         if len(result.text) > TEXT_LENGTH_MAX and node[TAG] in ("OPEXPR", "FUNCEXPR"):
@@ -92,7 +87,7 @@ class ExpressionTranslator:
                 return self._choose(node, result_type)
             case "SUBLINK" if is_scalar_subquery(node):
                 text, (column,) = self.scope.subquery(node["subselect"])
-                return replace(column, text=f"({text})", constant=None)
+                return column.read_as(f"({text})")
         return Sql(self._condition(node), "bool")
 
     def _translate_all(self, nodes: Sequence[PgNode] | None) -> list[Sql]:
@@ -143,7 +138,11 @@ class ExpressionTranslator:
             raise Unlisted("a subquery whose result needs a cast")
         text, columns = self.scope.subquery(node["subselect"])
         value, _ = self._require_equality(test, [self.translate(test["args"][0]), columns[0]])
-        return f"({value.text} IN ({text}))"
+        if value.type != "numeric":
+            return f"({value.text} IN ({text}))"
+        # Unlike for `=`, DuckDB would drop decimal places if the common type had more than 38 digits.
+        (left, right), _ = unify([value, replace(columns[0], text="s.c1")], "numeric")
+        return f"({left} IN (SELECT {right} FROM ({text}) AS s))"
 
     def _require_equality(self, node: PgNode, operands: list[Sql], name: str = "=") -> list[Sql]:
         """Check that a node's operator is listed, and that it is the plain comparison that DuckDB would use."""
@@ -166,7 +165,7 @@ class ExpressionTranslator:
     def _as_instant(self, time: Sql) -> Sql:
         if time.type == "timestamptz":
             return time
-        if time.constant and not self.is_as_written:
+        if time.constant:
             return _constant_sql(postgres_sql.evaluate_as_instant(time.constant, self.catalog))
         key = f"timestamptz({time.type})"
         return self._apply(FUNCTIONS.get(key), f"the function {key}", {}, [time], "timestamptz")
@@ -193,21 +192,19 @@ class ExpressionTranslator:
         return Sql(text, result_type, entry.scale(arguments) if result_type == "numeric" else None)
 
     def _require_listed(self, entry: Equivalent | None, name: str, node: PgNode, arguments: list[Sql]) -> Equivalent:
-        if entry is None or (self.is_as_written and not entry.holds_as_written(arguments, self.catalog.time_zone)):
+        if entry is None:
             raise Unlisted(name)
         if not entry.takes_any_numeric and any(a.type == "numeric" and a.scale is None for a in arguments):
             raise Unlisted(f"{name} on a numeric without a declared scale")
         if any(argument.type == "text" for argument in arguments):
             self.require_collation(node.get("inputcollid", "0"), entry.collation)
         zone = self.catalog.time_zone
-        if entry.uses_zone and zone != "UTC" and not self.is_as_written and not self.catalog.has_same_offsets(None):
+        if entry.uses_zone and zone != "UTC" and not self.catalog.has_same_offsets(None):
             raise Unlisted(f"the time zone {zone}")
         return entry
 
     def require_collation(self, oid: str, purpose: str) -> None:
         """Raise Unlisted unless a collation is like DuckDB's for a purpose: "equal", "order" or "case"."""
-        if self.is_as_written:
-            return
         collation = self.catalog.collations.get(oid)
         if collation is None:
             raise Unlisted("text without a definite collation")
@@ -238,13 +235,14 @@ class ExpressionTranslator:
         if node.get("aggdistinct"):
             self.require_comparable(arguments[0], node["inputcollid"], "equal")
             values = f"DISTINCT {values}"
-        call = f"{function.name}({values})"
-        if node["aggfilter"]:
-            call += f" FILTER (WHERE {self.translate(node['aggfilter']).text})"
+        clauses = f" FILTER (WHERE {self.translate(node['aggfilter']).text})" if node["aggfilter"] else ""
         if is_window:
-            call += f" OVER ({self.scope.window(node['winref'])})"
-        text = entry.write([Sql(call, result_type)], self.catalog.time_zone)
+            clauses += f" OVER ({self.scope.window(node['winref'])})"
+        text = entry.write([Sql(f"{function.name}({values}){clauses}", result_type)], self.catalog.time_zone)
         assert text is not None, "aggregates have templates"
+        if function.name in ("min", "max") and not is_window and arguments[0].stored_text:
+            stored_text = f"arg_{function.name}({arguments[0].stored_text}, {arguments[0].text}){clauses}"
+            return Sql(text, result_type, stored_text=stored_text)
         return Sql(text, result_type, entry.scale(arguments) if result_type == "numeric" else None)
 
     def _relabel(self, node: PgNode, result_type: str) -> Sql:
@@ -312,4 +310,4 @@ def unify(values: Sequence[Sql], result_type: str) -> tuple[list[str], int | Non
 def _constant_sql(constant: Constant) -> Sql:
     name = constant.type.name
     scale = len((constant.text or "").partition(".")[2]) if name == "numeric" else None
-    return Sql(write_for_duckdb(constant), name, scale, constant)
+    return Sql(write_for_duckdb(constant), name, scale, constant, labels=tuple(constant.type.labels.values()))

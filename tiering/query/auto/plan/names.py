@@ -35,7 +35,9 @@ def redirect_qualified_names(statement: str, datasets: Sequence[Dataset]) -> tup
         dataset = by_table.get(_read_names(token))
         return token[0] if dataset is None else 'pg_temp."{}"'.format(temporary_names[dataset].replace('"', '""'))
 
-    return _TOKEN.sub(redirect, statement), {name: dataset for dataset, name in temporary_names.items()}
+    # A name that the statement also has without a schema is left to the check for hidden tables.
+    aliases = {name: dataset for dataset, name in temporary_names.items() if (name,) not in names}
+    return _TOKEN.sub(redirect, statement), aliases
 
 
 def _read_names(token: re.Match[str]) -> tuple[str, ...]:

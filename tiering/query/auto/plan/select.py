@@ -13,9 +13,10 @@ from itertools import count
 from tiering.lifecycle.plan import DECIMAL_DIGITS_MAX
 from tiering.query.auto.plan.catalog import ENUM, StatementCatalog
 from tiering.query.auto.plan.constants import DUCKDB_TYPES
-from tiering.query.auto.plan.equivalents import Sql
+from tiering.query.auto.plan.equivalents import Sql, sort_key
 from tiering.query.auto.plan.expressions import ExpressionTranslator, unify
 from tiering.query.auto.plan.tree import TAG, PgNode, Unlisted, collation_of, type_of
+from tiering.query.plan.syntax import DECIMAL_OF_TEXT
 
 _TABLE = "0"
 _SUBQUERY = "1"
@@ -40,12 +41,10 @@ def quote_name(name: str) -> str:
 class SelectTranslator:
     """Translates one SELECT. WITH and FROM are translated at once, so that expressions can refer to their columns."""
 
-    def __init__(
-        self, query: PgNode, catalog: StatementCatalog, outer: SelectTranslator | None = None, *, is_as_written: bool
-    ) -> None:
+    def __init__(self, query: PgNode, catalog: StatementCatalog, outer: SelectTranslator | None = None) -> None:
         self.query = query
         self.catalog = catalog
-        self.expressions = ExpressionTranslator(catalog, self, is_as_written)
+        self.expressions = ExpressionTranslator(catalog, self)
         self._outer = outer
         self._numbers: Iterator[int] = outer._numbers if outer else count(1)
         self._ctes: dict[str, tuple[str, list[Sql]]] = {}
@@ -120,15 +119,17 @@ class SelectTranslator:
             return f"CAST({value.text} AS {result_type})"
         if value.type == "numeric" and value.scale is not None:
             return f"CAST({value.text} AS DECIMAL({DECIMAL_DIGITS_MAX}, {value.scale}))"
+        is_grouped_by = self.query["distinctClause"] or (self.query["groupClause"] and node[TAG] != "AGGREF")
+        if value.stored_text and not is_grouped_by:
+            return value.stored_text  # it has the value's own decimal places, and may be NaN
         if value.constant and value.type != ENUM:
             raise Unlisted(f"a constant of the type {value.type}")
         if not self.catalog.types[type_of(node)].has_text_cast:
             return value.text  # stored as PostgreSQL prints it
-        if not self.expressions.is_as_written:
-            if value.type == "bpchar" and value.typmod > 4:
-                return f"rpad({value.text}, {value.typmod - 4}, ' ')"
-            if value.type == "inet":
-                return f"regexp_replace({value.text}, '^([0-9.]+)/32$|^(.*:.*)/128$', '\\1\\2')"
+        if value.type == "bpchar" and value.typmod > 4:
+            return f"rpad({value.text}, {value.typmod - 4}, ' ')"
+        if value.type == "inet":
+            return f"regexp_replace({value.text}, '^([0-9.]+)/32$|^(.*:.*)/128$', '\\1\\2')"
         raise Unlisted(f"a result of the type {value.type}")
 
     # -- GROUP BY, ORDER BY and windows -------------------------------------------------------------------------
@@ -161,7 +162,9 @@ class SelectTranslator:
                 continue  # DuckDB would read a number as the position of a column
             # NULLS FIRST would stop the search for the newest rows from ending early.
             needs_nulls_first = item["nulls_first"] == "true" and not self._is_never_null(self.find_key(item))
-            texts.append(f"{key.text} {self.read_direction(item)} NULLS {'FIRST' if needs_nulls_first else 'LAST'}")
+            texts.append(
+                f"{sort_key(key)} {self.read_direction(item)} NULLS {'FIRST' if needs_nulls_first else 'LAST'}"
+            )
         return ", ".join(texts)
 
     def _is_never_null(self, node: PgNode) -> bool:
@@ -204,7 +207,7 @@ class SelectTranslator:
 
     def subquery(self, query: PgNode) -> tuple[str, list[Sql]]:
         """Translate a subquery, and describe its result columns."""
-        inner = SelectTranslator(query, self.catalog, self, is_as_written=self.expressions.is_as_written)
+        inner = SelectTranslator(query, self.catalog, self)
         columns = [inner.expressions.translate(node) for node in inner.targets]
         return inner.write([column.text for column in columns] or ["1"]), columns
 
@@ -287,13 +290,15 @@ class SelectTranslator:
             return select.expressions.translate(source["groupexprs"][number - 1])
         alias = select._aliases[var["varno"]]
         if source["rtekind"] != _TABLE:
-            return replace(select._subquery_columns[var["varno"]][number - 1], text=f"{alias}.c{number}", constant=None)
+            return select._subquery_columns[var["varno"]][number - 1].read_as(f"{alias}.c{number}")
         name = self.catalog.relations[source["relid"]].columns[var["varattno"]]
-        kind = self.catalog.types[var["vartype"]].name
+        kind = self.catalog.types[var["vartype"]]
         typmod = int(var["vartypmod"])
-        return Sql(
-            f"{alias}.{quote_name(name)}", kind, _read_scale(typmod) if kind == "numeric" else None, None, typmod
-        )
+        text = f"{alias}.{quote_name(name)}"
+        scale = _read_scale(typmod) if kind.name == "numeric" else None
+        if kind.name == "numeric" and scale is None:
+            return Sql(f"{DECIMAL_OF_TEXT}({text})", kind.name, stored_text=text)
+        return Sql(text, kind.name, scale, typmod=typmod, labels=tuple(kind.labels.values()))
 
 
 def _read_scale(typmod: int) -> int | None:

@@ -46,7 +46,7 @@ class Translation:
 def translate_statement(query: PgNode, catalog: StatementCatalog) -> Translation:
     """Translate a SELECT, or raise Unlisted if PostgreSQL must run all of it."""
     require_understood(query)
-    select = SelectTranslator(query, catalog, is_as_written=False)
+    select = SelectTranslator(query, catalog)
     try:
         return Translation(select.translate_result())
     except Unlisted as unlisted:
@@ -57,12 +57,6 @@ def translate_statement(query: PgNode, catalog: StatementCatalog) -> Translation
             return _GroupSplitter(select).split(str(unlisted))
         except Unlisted:
             raise unlisted from None  # the splitter only finds a consequence of the first obstacle
-
-
-def require_listed_as_written(query: PgNode, catalog: StatementCatalog) -> None:
-    """Raise Unlisted unless DuckDB gives PostgreSQL's result for the statement's own text."""
-    require_understood(query)
-    SelectTranslator(query, catalog, is_as_written=True).translate_result()
 
 
 class _GroupSplitter:

@@ -3,33 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache, partial
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import EXACT_COLUMN, Dataset
-from tiering.model.time_settings import SqlSettings
-from tiering.policy import trading_names
-from tiering.policy.kinds import row_datasets
+from tiering.model.time_settings import TimeSettings
 from tiering.query.auto.plan.catalog import ENUM, CollationInfo, FunctionInfo, RelationInfo, StatementCatalog, TypeInfo
 from tiering.query.auto.plan.select import quote_name
 from tiering.query.auto.plan.tree import PgNode, Unlisted, list_oids, parse_tree
-from tiering.query.kinds import TableScan, scan_class_of
-from tiering.query.plan.syntax import BadQuery
-from tiering.query.postgres.binding import bind_columns, define_tables, has_word
+from tiering.query.postgres.binding import bind_columns, define_tables, open_statement_session
 from tiering.query.postgres.stores.session import (
     RESULT_VIEW,
     QuerySession,
     ResultColumn,
-    is_misunderstood,
-    open_session,
 )
-from tiering.query.postgres.stores.temp_table import TempColumn, TempTable, describe_columns, resolve_table
+from tiering.query.postgres.stores.temp_table import TempTable
 from tiering.query.stores import zones
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
+from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
 TREE_BYTES_MAX = 20_000_000
@@ -84,7 +78,8 @@ _TYPES = f"""
            base.typtype IN ('d', 'p')
                OR EXISTS (SELECT FROM pg_cast
                           WHERE (castsource, casttarget) = (base.oid, 'text'::regtype) AND castfunc <> 0),
-           coalesce((SELECT json_object_agg(oid, enumlabel) FROM pg_enum WHERE enumtypid = t.oid), '{{}}')
+           coalesce((SELECT json_object_agg(oid, enumlabel ORDER BY enumsortorder) FROM pg_enum
+                     WHERE enumtypid = t.oid), '{{}}')
     FROM pg_type t JOIN pg_type base ON base.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
     WHERE t.oid = ANY (%s::oid[])"""
 # to_jsonb hides that the columns for the provider and the locale differ between versions. "d" is the default collation.
@@ -114,22 +109,15 @@ class Analysis:
 
     Attributes:
         tables: The empty temporary tables that stand in for datasets, by name.
-        duckdb_only_names: Those of them that the PostgreSQL engine cannot fill.
     """
 
     session: QuerySession
     columns: Sequence[ResultColumn]
     tables: Mapping[str, TempTable]
-    duckdb_only_names: frozenset[str]
 
     def list_volatile_functions(self) -> list[str]:
         """List the VOLATILE functions that the statement calls, also through views and the checks of domains."""
         return [name for (name,) in fetch(self.session.connection, _VOLATILE_FUNCTIONS)]
-
-    def find_duckdb_only_source(self) -> str | None:
-        """Return the name of a collection or an alias that the statement reads, or None."""
-        used = (name for name in self.duckdb_only_names if self.session.list_used_columns(self.tables[name].relation))
-        return next(used, None)
 
     @contextmanager
     def read_tree(self) -> Iterator[tuple[PgNode, StatementCatalog]]:
@@ -179,7 +167,7 @@ class Analysis:
         columns = columns or {}
         text = f"{quote_name(schema)}.{quote_name(name)}" if is_table else None
         not_null_names: frozenset[str] = frozenset()
-        if is_temporary:
+        if is_temporary and name in self.tables:
             dataset = self.tables[name].dataset
             text = quote_name(dataset.name)
             rows = fetch(self.session.connection, _NOT_NULL, (regclass(dataset.hot_table),))
@@ -199,69 +187,15 @@ def _evaluate(connection: Connection, expression: str) -> str | None:
 
 @contextmanager
 def analyze_statement(
-    stores: Stores, statement: str, aliases: Mapping[str, Dataset], settings: SqlSettings, warn: list[str]
+    stores: Stores, statement: str, aliases: Mapping[str, Dataset], times: TimeSettings
 ) -> Iterator[Analysis]:
-    """Let PostgreSQL parse a statement against empty temporary tables. Warnings are appended to `warn`.
+    """Let PostgreSQL parse a statement against empty temporary tables.
 
     Raises:
         BadQuery: PostgreSQL rejects the statement.
         AccessDenied, StoreUnavailable: The session cannot create temporary tables.
     """
-    datasets = row_datasets(stores.policies)
-    table_datasets = [dataset for dataset in datasets if scan_class_of(dataset) is TableScan]
-    with open_session(stores.hot, table_datasets, settings.used) as session:
-        tables = define_tables(stores, session, statement, aliases, warn.append)
-        duckdb_only = list(_define_duckdb_only_tables(stores, session, statement, datasets))
-        try:
-            columns = bind_columns(session, statement, [*tables, *duckdb_only])
-        except BadQuery as rejection:
-            columns = _bind_with_numeric_ids(session, statement, duckdb_only, rejection)
-        by_name = {table.name: table for table in (*tables, *duckdb_only)}
-        yield Analysis(session, columns, by_name, frozenset(table.name for table in duckdb_only))
-
-
-def _bind_with_numeric_ids(
-    session: QuerySession, statement: str, tables: Sequence[TempTable], rejection: BadQuery
-) -> list[ResultColumn]:
-    """Bind a statement such as `… WHERE _id = 3`, because an `_id` may be a number. Otherwise raise `rejection`."""
-    collections = [table for table in tables if scan_class_of(table.dataset) is not TableScan]
-    if collections and has_word(statement, "_id") and is_misunderstood(rejection):
-        with suppress(BadQuery):
-            for table in collections:
-                execute_format(session.connection, "ALTER TABLE {} ALTER _id TYPE numeric USING NULL", table.relation)
-            return session.bind(statement)
-    raise rejection
-
-
-def _define_duckdb_only_tables(
-    stores: Stores, session: QuerySession, statement: str, datasets: Sequence[Dataset]
-) -> Iterator[TempTable]:
-    """Describe stand-ins for the collections and the trading aliases that a statement mentions."""
-    by_name = {dataset.name: dataset for dataset in datasets}
-    names = {name: dataset for name, dataset in by_name.items() if scan_class_of(dataset) is not TableScan}
-    names |= {
-        alias: by_name[name]
-        for alias, name in trading_names.QUERY_VIEWS.items()
-        if name in by_name and alias not in by_name
-    }
-    for name, dataset in names.items():
-        if not has_word(statement, name) or (name != dataset.name and resolve_table(session.connection, name)):
-            continue
-        if scan_class_of(dataset) is TableScan:
-            columns = describe_columns(session.connection, dataset.hot_table)
-        else:
-            from tiering.stores.bson.columns import document_columns  # imports Arrow's BSON decoder
-
-            # SQL for DuckDB may write a field in any case, and PostgreSQL turns such a name into lower case.
-            columns = [
-                TempColumn(
-                    field.name if f'"{field.name}"' in statement else field.name.lower(), field.pg_type, "", False
-                )
-                for field in document_columns(dataset)
-            ]
-        if name != dataset.name:
-            time = trading_names.VIEW_TIME_COLUMN
-            columns = [
-                replace(column, name=time) if column.name == dataset.time_column else column for column in columns
-            ]
-        yield TempTable(session.connection, dataset, name, columns)
+    with open_statement_session(stores, times) as session:
+        tables = define_tables(stores, session, statement, aliases)
+        columns = bind_columns(session, statement, tables)
+        yield Analysis(session, columns, {table.name: table for table in tables})

@@ -11,7 +11,7 @@ tiered table shows that the statement bypassed the temporary table, and so misse
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -26,8 +26,8 @@ from psycopg2.extensions import new_type, register_type
 from tiering import errors
 from tiering.model import Dataset
 from tiering.model.hints import RUN_AGAIN_HINT
-from tiering.model.time_settings import SqlSettings, TimeSettings
-from tiering.query.plan.syntax import BadQuery
+from tiering.model.time_settings import TimeSettings
+from tiering.query.plan.syntax import BadQuery, removed_dataset_error
 from tiering.stores.postgres.connection import (
     Postgres,
     execute,
@@ -38,7 +38,7 @@ from tiering.stores.postgres.connection import (
     owner_settings,
 )
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.time_settings import FIXED_TEXT, create_fixed_text_function, may_differ_in_psql, use_times
+from tiering.stores.postgres.time_settings import FIXED_TEXT, create_fixed_text_function, use_times
 
 RESULT_VIEW = "pg_temp.tiering_result"
 ROWS_PER_FETCH = 10_000
@@ -72,11 +72,13 @@ class QuerySession:
     """The transaction in the hot database in which a user's statement runs.
 
     `datasets` lists all tiered tables. `times` holds the time zone and date style for the statement.
+    `removed_tables` has the names of the datasets that have moved rows but have left the policy, by their tables.
     """
 
     connection: Connection
     datasets: Sequence[Dataset]
     times: TimeSettings
+    removed_tables: Mapping[str, str]
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -133,14 +135,6 @@ class QuerySession:
         with self._statement_settings(self.times):
             execute(self.connection, f"CREATE VIEW {RESULT_VIEW} AS SELECT {', '.join(values)} FROM {rows}")
         return columns
-
-    def may_differ_in_psql(self, statement: str, settings: SqlSettings) -> bool:
-        """Return whether a statement could give a different result with the database's own time zone and date style.
-
-        The tables that the statement reads must already exist.
-        """
-        with _map_statement_errors():
-            return may_differ_in_psql(self.connection, _FINAL_SEMICOLON.sub("", statement), settings)
 
     def explain(self) -> dict[str, Any]:
         """Return the statement's EXPLAIN plan, with the planner forced to use index conditions wherever possible."""
@@ -216,7 +210,10 @@ class QuerySession:
                                     LEFT JOIN pg_index ON indrelid = part
                                     WHERE pg_stat_get_xact_numscans(part) > 0
                                        OR pg_stat_get_xact_numscans(indexrelid) > 0)"""
-        if table := fetch_value(self.connection, listing, (list(by_table),)):
+        removed_names = {regclass(table): name for table, name in self.removed_tables.items()}
+        if table := fetch_value(self.connection, listing, ([*by_table, *removed_names],)):
+            if table not in by_table:
+                raise removed_dataset_error(removed_names[table])
             dataset = by_table[table]
             cause = (
                 f"the statement reaches {dataset.hot_table} by a qualified name, view or function, so the result "
@@ -259,7 +256,11 @@ class QuerySession:
 
 @contextmanager
 def open_session(
-    database: Postgres, datasets: Sequence[Dataset], times: TimeSettings, snapshot_id: str = ""
+    database: Postgres,
+    datasets: Sequence[Dataset],
+    times: TimeSettings,
+    snapshot_id: str = "",
+    removed_tables: Mapping[str, str] | None = None,
 ) -> Iterator[QuerySession]:
     """Open a PostgreSQL transaction for a user's query, optionally in the exported snapshot `snapshot_id`.
 
@@ -272,16 +273,27 @@ def open_session(
         # The locks of a parallel worker would not be this session's.
         execute(connection, "SET max_parallel_workers_per_gather = 0; SET cursor_tuple_fraction = 1")
         if fetch_value(connection, "SELECT current_setting('transaction_read_only')::boolean"):
-            hint = "Connect to the primary server. Or add `--engine duckdb`, which needs no temporary tables."
+            hint = "Connect to the primary server. Or use DuckDB's SQL with `--engine duckdb`."
             raise errors.StoreUnavailable("query", "SQL", "a read-only session cannot create temporary tables", hint)
         if not times.prints_like_tiering:
             create_fixed_text_function(connection)
-        yield QuerySession(connection, datasets, times)
+        yield QuerySession(connection, datasets, times, removed_tables or {})
 
 
 def is_misunderstood(error: errors.TieringError) -> bool:
     """Return whether PostgreSQL has rejected a statement for its syntax, names or types, and not for a value."""
     return str(getattr(error.__cause__, "pgcode", "")).startswith(("42", "0A", "3F"))
+
+
+def is_unknown_table(error: errors.TieringError) -> bool:
+    """Return whether PostgreSQL has rejected a statement because it names a table that does not exist."""
+    return getattr(error.__cause__, "pgcode", None) == errorcodes.UNDEFINED_TABLE
+
+
+def can_create_temporary_tables(database: Postgres) -> bool:
+    """Return whether Tiering's role has the privilege that a session for a user's statement needs."""
+    with database.transaction("query", "SQL", read_only=True) as connection:
+        return bool(fetch_value(connection, "SELECT has_database_privilege(current_database(), 'TEMPORARY')"))
 
 
 def is_cancellation(error: errors.TieringError) -> bool:

@@ -35,12 +35,19 @@ class TempColumn:
 
 @dataclass(frozen=True, slots=True)
 class TempTable:
-    """A PostgreSQL temporary table that stands in for a tiered table during a query, with rows from all tiers."""
+    """A PostgreSQL temporary table that stands in for a tiered table during a query, with rows from all tiers.
+
+    Attributes:
+        time_name: The name under which the statement reads the time column, if that is not the column's own.
+        hidden_table: Another table to which PostgreSQL would have resolved the name.
+    """
 
     connection: Connection
     dataset: Dataset
     name: str
     columns: Sequence[TempColumn]
+    time_name: str | None = None
+    hidden_table: str | None = None
 
     @property
     def relation(self) -> str:
@@ -69,6 +76,11 @@ class TempTable:
         execute_format(self.connection, "ALTER TABLE {} RENAME TO {}", self.relation, sql.Identifier(name))
         return replace(self, name=name)
 
+    def rename_column(self, name: str, new_name: str) -> None:
+        """Rename a column in the database only. A saved statement keeps referring to that column."""
+        names = map(sql.Identifier, (name, new_name))
+        execute_format(self.connection, "ALTER TABLE {} RENAME {} TO {}", self.relation, *names)
+
     def keep_columns(self, numbers: Collection[int]) -> TempTable:
         """Drop all columns except those with these 1-based numbers, and return the updated TempTable.
 
@@ -80,8 +92,12 @@ class TempTable:
         return replace(self, columns=kept)
 
     def copy_primary_key(self) -> None:
-        """Give the temporary table the same primary key as the real table, if that table has one."""
+        """Give the temporary table the same primary key as the real table, if that table has one.
+
+        The time column must have its `time_name`.
+        """
         if key := self._list_indexed_columns("indisprimary AND attnum = ANY (indkey[0:indnkeyatts - 1])"):
+            key = [self.time_name or name if name == self.dataset.time_column else name for name in key]
             execute_format(self.connection, "ALTER TABLE {} ADD PRIMARY KEY ({})", self.relation, column_list(key))
 
     def copy_indexes(self) -> None:
@@ -127,9 +143,18 @@ def describe_columns(connection: Connection, table: str) -> list[TempColumn]:
     return [TempColumn(*row) for row in fetch(connection, listing, (regclass(table),))]
 
 
+def create_synonym(connection: Connection, name: str, table: str) -> None:
+    """Create a temporary view, through which a statement reads a table under another name."""
+    execute_format(connection, "CREATE VIEW {} AS TABLE {}", f"pg_temp.{name}", table)
+
+
 def resolve_table(connection: Connection, name: str) -> str | None:
-    """Look up an unqualified table name on PostgreSQL's search path, and return `schema.name`, or None."""
+    """Look up the name of a table or view on PostgreSQL's search path, and return `schema.name`, or None.
+
+    Tiering's own views of a dataset do not count.
+    """
     listing = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-                 WHERE c.oid = to_regclass(quote_ident(%s)) AND relkind IN ('r', 'p')"""
+                 WHERE c.oid = to_regclass(quote_ident(%s)) AND relkind IN ('r', 'p', 'v', 'm', 'f')
+                   AND NOT (relkind = 'v' AND nspname IN ('live', 'history'))"""
     table: str | None = fetch_value(connection, listing, (name,))
     return table

@@ -32,8 +32,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.sql import LEDGER_VERSION, read
 from tiering.stores.advisory_locks import Lock
-from tiering.stores.ledger.sql_settings import put_sql_choice
-from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
+from tiering.stores.ledger.version import read_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
 from tiering.stores.postgres.liveness import SILENCE_SECONDS, limit_blocking
 
@@ -82,9 +81,9 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
         )
         try:
             with engine.begin() as transaction:
+                # A script cannot see this by itself, because Alembic has raised the version by the time it runs.
+                execute(connection, "SELECT set_config('tiering.migrated_from', %s, true)", (str(version),))
                 _run_revisions(connection, transaction, repair)
-                if version == NOT_INSTALLED:
-                    put_sql_choice(connection, uses_database=True)
         except sqlalchemy.exc.DBAPIError as exc:
             # `map_errors` needs the driver's exception, which SQLAlchemy has wrapped.
             raise exc.orig or exc from None

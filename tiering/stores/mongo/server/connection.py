@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypedDict
 from urllib.parse import urlsplit, urlunsplit
 from uuid import UUID
 
@@ -40,6 +40,8 @@ ROUTER_MESSAGE = "isdbgrid"
 """How a `mongos` identifies itself in its reply to `hello`."""
 
 FUNCTIONS = "system.js"
+BUCKETS_PREFIX = "system.buckets."
+"""The name prefix of the collections in which MongoDB stores the measurements of time series collections."""
 STAGING_PREFIX = "tiering_restore."
 _STAGING_NAME = re.compile(re.escape(STAGING_PREFIX) + r"[0-9a-f]{16}\.(new|old)\.\d+")
 
@@ -87,6 +89,14 @@ class CollectionShape:
         return f"{self.database}.{self.name}"
 
 
+class SuspendedTtl(TypedDict):
+    """The TTL that an index of a restored copy has in the backup. `index` is empty for a clustered collection."""
+
+    namespace: str
+    index: str
+    seconds: float
+
+
 @dataclass(frozen=True, slots=True)
 class OplogHistoryId:
     """Identifies one branch of a MongoDB server's history. Each restore starts a new branch with new oplog positions.
@@ -95,12 +105,14 @@ class OplogHistoryId:
         is_side_copy: Whether the server was restored to run beside production instead of replacing it.
         fork: Where this branch left the previous one: the `parent` branch, the oplog `position`, and that entry's time
             `at`.
+        suspended_ttls: The TTLs that a side copy gets back if it replaces production.
     """
 
     name: str
     is_restoring: bool = False
     is_side_copy: bool = False
     fork: Mapping[str, str] = field(default_factory=dict)
+    suspended_ttls: list[SuspendedTtl] = field(default_factory=list)
 
 
 class MongoServer:
@@ -317,7 +329,9 @@ class MongoServer:
         if document is None:
             return None
         flags = bool(document.get("is_restoring")), bool(document.get("is_side_copy"))
-        return OplogHistoryId(str(document["name"]), *flags, fork=document.get("fork", {}))
+        return OplogHistoryId(
+            str(document["name"]), *flags, document.get("fork", {}), document.get("suspended_ttls", [])
+        )
 
     def record_incarnation(self, incarnation: OplogHistoryId, *, note: str, now: datetime) -> None:
         """Store the ID of the server's current history (its incarnation), which changes with every restore."""
@@ -359,6 +373,22 @@ def is_staging_name(name: str) -> bool:
 def is_user_collection(name: str) -> bool:
     """Return False for system collections (except `system.js`) and for a restore's temporary collections."""
     return name == FUNCTIONS or not (name.startswith("system.") or is_staging_name(name))
+
+
+def is_backed_up(name: str) -> bool:
+    """Return whether backups include a collection: it is a user's, or has the data of a time series collection."""
+    return is_user_collection(name) or name.startswith(BUCKETS_PREFIX)
+
+
+def is_buckets(namespace: str) -> bool:
+    """Return whether a collection has the data of a time series collection."""
+    return split_namespace(namespace)[1].startswith(BUCKETS_PREFIX)
+
+
+def public_namespace(namespace: str) -> str:
+    """Return the name that users know: for the buckets of a time series collection, that of the collection."""
+    database, name = split_namespace(namespace)
+    return f"{database}.{name.removeprefix(BUCKETS_PREFIX)}"
 
 
 def split_namespace(namespace: str) -> tuple[str, str]:

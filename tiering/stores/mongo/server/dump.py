@@ -18,8 +18,15 @@ from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
 from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_filter, iter_raw_batches
-from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace, to_bson_timestamp
+from tiering.stores.mongo.server.connection import (
+    MAJORITY,
+    MongoServer,
+    public_namespace,
+    split_namespace,
+    to_bson_timestamp,
+)
 from tiering.stores.mongo.server.position import OplogPosition
+from tiering.upgrade.readers.secantusdb_oplog import FOREIGN_INDEX_FIELDS
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS = 1000
@@ -37,11 +44,8 @@ LATE_OPTIONS = (
 """Options that would reject, expire or copy documents during a load, and are therefore set afterwards."""
 _READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
 """Collection options that the server reports but `create` does not accept."""
-_READ_ONLY_INDEX_FIELDS = ("ns", "background", "entryFormat", "multikey")
-"""Index fields that the server reports but `createIndexes` does not accept.
-
-The last two occur in oplog archives from SecantusDB.
-"""
+_READ_ONLY_INDEX_FIELDS = ("ns", "background", *FOREIGN_INDEX_FIELDS)
+"""Index fields that the server reports but `createIndexes` does not accept."""
 
 CAP_OPTIONS = {"cappedSize": "size", "cappedMax": "max"}
 """Maps the `collMod` names of a capped collection's limits to their `create` names."""
@@ -140,7 +144,7 @@ def create_collection(
     server: MongoServer, namespace: str, options: Mapping[str, Any], late_options: Sequence[str] = LATE_OPTIONS
 ) -> None:
     """Create a collection or view, without the `late_options` options, which the caller sets after the load."""
-    database, name = split_namespace(namespace)
+    database, name = split_namespace(public_namespace(namespace))
     create_options = {key: value for key, value in options.items() if key not in (*late_options, *_READ_ONLY_OPTIONS)}
     with map_errors("create", namespace):
         server.database(database).command("create", name, **create_options)
@@ -149,7 +153,7 @@ def create_collection(
 def drop(server: MongoServer, namespace: str) -> None:
     """Drop a collection and its indexes, if it exists."""
     with map_errors("drop", namespace):
-        server.collection(namespace).drop()
+        server.collection(public_namespace(namespace)).drop()
 
 
 def drop_database(server: MongoServer, name: str) -> None:
@@ -200,7 +204,7 @@ def set_caps(server: MongoServer, namespace: str, caps: Mapping[str, int]) -> No
 
 def modify_collection(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Change a collection's options."""
-    database, name = split_namespace(namespace)
+    database, name = split_namespace(public_namespace(namespace))
     with map_errors("set options", namespace):
         server.database(database).command("collMod", name, **options)
 

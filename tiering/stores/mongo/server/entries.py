@@ -1,12 +1,4 @@
-"""Parse the entries of MongoDB's oplog and their positions, while keeping each entry as raw BSON.
-
-Earlier Tiering releases also archived the oplog of SecantusDB, a MongoDB-compatible server, and those archives must
-stay readable. They differ from MongoDB's own oplog in three ways:
-
-- Each statement of a transaction is a separate entry with the same `ts`, whereas MongoDB writes one `applyOps` entry.
-- A transaction may be stored after entries with a later `ts`.
-- Updates list dotted paths.
-"""
+"""Parse the entries of MongoDB's oplog and their positions, while keeping each entry as raw BSON."""
 
 from __future__ import annotations
 

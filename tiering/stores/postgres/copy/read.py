@@ -54,6 +54,14 @@ def quote_relation(relation: Relation) -> sql.Composable:
     return sql.Identifier(*(relation if isinstance(relation, tuple) else (relation,)))
 
 
+_DOMAIN_TEXT = """CASE WHEN (
+    WITH RECURSIVE base (id, modifier) AS (
+        SELECT to_regtype({type})::oid, -1
+        UNION ALL SELECT typbasetype, typtypmod FROM base JOIN pg_type t ON t.oid = base.id WHERE typtype = 'd')
+    SELECT bool_or(base.id = 'bpchar'::regtype AND base.modifier = -1) FROM base) AND {value} IS NOT NULL
+    THEN concat({value}) ELSE {value}::text END"""
+
+
 def select_list(columns: Sequence[Column]) -> sql.Composable:
     """Return the SELECT list for a COPY. Columns whose type Tiering stores as text, such as JSON, are cast to text."""
     return sql.SQL(", ").join(
@@ -65,11 +73,14 @@ def text_expression(column: Column, alias: str | None = None) -> sql.Composable:
     """Return the SQL expression that converts a column to text.
 
     A `bpchar` without a length needs special handling: `::text` drops trailing spaces, and only a declared length would
-    restore them.
+    restore them. So does a domain over it, which only the catalog tells from the other user-defined types.
     """
-    return sql.SQL("textin(bpcharout({}))" if column.pg_type == "bpchar" else "{}::text").format(
-        column_list([column.name], alias)
-    )
+    template = "{value}::text"
+    if column.pg_type == "bpchar":
+        template = "textin(bpcharout({value}))"
+    elif "." in column.pg_type and not column.pg_type.endswith("[]"):
+        template = _DOMAIN_TEXT
+    return sql.SQL(template).format(value=column_list([column.name], alias), type=sql.Literal(column.pg_type))
 
 
 def read_batches(

@@ -41,6 +41,7 @@ from tiering.tradingagents.originals.stores.documents import CODEC as CODEC
 from tiering.tradingagents.originals.stores.documents import identity_of, is_object_id, split_documents
 from tiering.tradingagents.originals.stores.server import SourceServer
 from tiering.tradingagents.stubs.plan.comparison import MARKERS
+from tiering.upgrade.readers.trading_platform import convert_watermark
 
 BATCH = 1000
 BATCH_BYTES = 2 << 20
@@ -79,7 +80,7 @@ class Watermark:
         window: How far back the next read starts, to allow for slow writers and clock skew.
         settled: The number of documents that are at least `window` older than `newest`.
         total: The number of documents up to `newest`, including those that the gateway moved out of MongoDB. It is None
-            if an earlier release wrote the watermark.
+            if unknown.
         recent_hash: The sum of the hashes of the documents that `recent_filter` matched, or empty if unknown.
     """
 
@@ -93,6 +94,7 @@ class Watermark:
     @classmethod
     def from_plain(cls, data: Mapping[str, Any]) -> Watermark:
         """Create a watermark from the JSON-compatible dictionary that `as_plain` returns."""
+        data = convert_watermark(data)
         changed = {name: datetime.fromisoformat(at) if at else None for name, at in data["changed"].items()}
         newest = ObjectId(data["newest"]) if data["newest"] else None
         return cls(
@@ -100,8 +102,8 @@ class Watermark:
             changed,
             timedelta(seconds=data["window_seconds"]),
             data["settled"],
-            data.get("total"),
-            data.get("recent_hash", ""),
+            data["total"],
+            data["recent_hash"],
         )
 
     def as_plain(self) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from tiering import errors
 from tiering.policy.spans import EPOCH
 from tiering.tradingagents.plan.originals import VersionReference
+from tiering.upgrade.readers.trading_platform import read_stub_manifest
 
 FORMAT = 2
 MASK = "\0"
@@ -33,7 +34,7 @@ class StubMember(NamedTuple):
 
     Attributes:
         saved: When the document's copy was saved, in microseconds since 1970.
-        version: The document's hash, which release 0.3.0 stored instead of `saved`.
+        version: The document's hash, which identifies its copy if `saved` is unknown, and therefore 0.
     """
 
     key: str
@@ -151,7 +152,7 @@ def unpack_manifest(packed: bytes) -> Manifest:
 def pack_refs(refs: Iterable[VersionReference]) -> bytes:
     """Serialise references to saved documents as compressed JSON.
 
-    The gateway keeps these references while it deletes the documents. Release 0.3.0 kept them instead of a manifest.
+    The gateway keeps these references while it deletes the documents.
     """
     columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
     return zlib.compress(json.dumps(list(columns)).encode(), 1)
@@ -164,11 +165,11 @@ def unpack_refs(packed: bytes) -> list[VersionReference]:
 
 
 def manifest_of(stub: Mapping[str, bytes]) -> Manifest:
-    """Return the list of archived documents from a gateway record (a stub) that any Tiering release has written.
+    """Return the list of archived documents from a gateway record (a stub).
 
     The record must have been read with its fields `manifest` and `refs`.
     """
-    return unpack_manifest(stub["manifest"]) if "manifest" in stub else build_manifest(unpack_refs(stub["refs"]), {})
+    return read_stub_manifest(stub, unpack_manifest, lambda refs: build_manifest(unpack_refs(refs), {}))
 
 
 def _differences(numbers: Iterable[int]) -> list[int]:

@@ -9,7 +9,6 @@ import secrets
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -27,7 +26,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tests.suites.faults.regions.hosts.network import Network
-from tests.suites.upgrade.releases import PROJECT, released_python
+from tests.suites.upgrade.releases import python_of
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_script
 from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, run_tool, spawn
 
@@ -86,7 +85,7 @@ class Command:
 
 def start_fork_server(project: Path, *, is_short: bool) -> subprocess.Popen[str]:
     """Start the process that runs the commands of the release in `project`."""
-    python = sys.executable if project == PROJECT else released_python()
+    python = python_of(project.name)
     words = [python, "-P", Path(__file__).with_name("fork_server.py"), project, "short" * is_short]
     environment = {name: value for name, value in os.environ.items() if "proxy" not in name.lower()}
     environment |= {"OPENBLAS_NUM_THREADS": "1", "AWS_EC2_METADATA_DISABLED": "true"}

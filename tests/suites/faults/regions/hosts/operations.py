@@ -137,9 +137,10 @@ class Operator:
             self.jobs.pop().wait()
 
     def _run_failover(self, *command: str) -> dict:
+        """The exit code 3 says that writes may be lost. The audit checks which ones are."""
         words = command or ("failover", "--to", self.standby.name)
         phrase = f"{self.standby.name} replaces {self.primary.name}"
-        return self.standby.tiering(*words, "--approve", "operator", "--confirm", phrase).result()
+        return self.standby.tiering(*words, "--approve", "operator", "--confirm", phrase).result("3")
 
     def _read_announcement(self) -> str:
         log = self.standby.services["guard"].read("err")

@@ -18,7 +18,7 @@ POLICY = """
 shop: {hot_to_warm: 3mo, warm_to_cold: 6mo, retention: 99y}
 datasets:
   events: {class: shop, table: public.events, time_column: at, key: [id], unit: 1mo}
-  clicks: {class: shop, collection: clicks, time_column: at, key: [_id], unit: 1mo, fields: {id: long}}
+  clicks: {class: shop, collection: clicks, late: accept, time_column: at, key: [_id], unit: 1mo, fields: {id: long}}
 backup_strategy:
   postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}
   mongodb: {full: daily 02:00 UTC, log: continuous, retention: 7d}

@@ -1,1 +1,0 @@
-"""The defaults that the policy files of earlier releases rely on."""

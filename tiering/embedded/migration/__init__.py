@@ -1,1 +1,0 @@
-"""Migrate an embedded database from SecantusDB, a MongoDB substitute that earlier releases ran, to real MongoDB."""

@@ -1,0 +1,1 @@
+"""Access to the MongoDB and SecantusDB servers of an earlier release."""
