@@ -18,6 +18,7 @@ EASY = Budgets(hot=5.0, warm=10.0, cold=60.0, write=10.0)
 SHANGHAI = timezone(timedelta(hours=8))
 NEWS = "    suite: news\n"
 POSTS = "    suite: social_posts\n"
+REPLACE = ("late: accept", "late: replace")
 WRITERS = {
     "epoch_seconds": datetime.timestamp,
     "epoch_millis": lambda at: int(at.timestamp() * 1000),
@@ -29,13 +30,13 @@ WRITERS = {
 def site(request, fresh_settings, tmp_path):
     site = NewsInstallation.configured(fresh_settings, tmp_path)
     site.datasets = getattr(request, "param", site.datasets)
-    declare(site, [])
+    site.set_policy(REPLACE)
     site.ok("install")
     return site
 
 
 def declare(site, keys, after=NEWS):
-    site.set_policy((after, after + "".join(f"    {key}\n" for key in keys)), ("late: accept", "late: replace"))
+    site.set_policy((after, after + "".join(f"    {key}\n" for key in keys)), REPLACE)
 
 
 def add(site, **times):

@@ -65,9 +65,14 @@ def relaxed_text(element: bytes) -> str:
     A value that drivers cannot decode (a boolean of 2) is shown in hex, so that it never stops a move.
     """
     try:
-        return str(json_util.dumps(_decode_element(element, _LENIENT), json_options=_RELAXED))
+        return format_relaxed(_decode_element(element, _LENIENT))
     except BSONError, UnicodeError, ValueError:
         return f'{_RAW_BSON_PREFIX}{element.hex()}"}}'
+
+
+def format_relaxed(value: Any) -> str:
+    """Format a decoded value as relaxed extended JSON."""
+    return str(json_util.dumps(value, json_options=_RELAXED))
 
 
 def parse_json(text: str) -> Any:

@@ -30,7 +30,8 @@ from tiering.stores.arrow.types import batch_schema, batch_type
 from tiering.stores.bson import decimals, kernels
 from tiering.stores.bson.batches import Array, RawBatch, ValueLocations, locate_values
 from tiering.stores.bson.columns import ID_COLUMN, document_columns
-from tiering.stores.bson.text import canonical_text, decode_value, format_id, relaxed_text
+from tiering.stores.bson.subjects import values_at
+from tiering.stores.bson.text import canonical_text, decode_value, format_id, format_relaxed, relaxed_text
 from tiering.stores.hints import DAMAGED_DATA_HINT
 
 _ARRAY = 4
@@ -47,7 +48,7 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
     """
     columns = document_columns(dataset)
     paths = [ID_COLUMN, time_field(dataset).name, *(field.path for field in dataset.fields)]
-    parents = [(field.name, parent) for field in dataset.fields for parent in _list_parents(field.path)]
+    parents = [(field, parent) for field in dataset.fields for parent in _list_parents(field.path)]
     cells = locate_values(batch, [*paths, *(parent for _, parent in parents)])
     arrays = [_id_array(batch, cells), _raw_array(batch)]
     exact: dict[int, dict[str, str]] = {}
@@ -66,10 +67,12 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
         for row in rows:
             exact.setdefault(row, {})[column.name] = relaxed_text(cells.element(batch, path, row))
     # MongoDB follows a path into the elements of an array, so such a field is not missing.
-    for path, (name, _) in enumerate(parents, start=len(paths)):
+    for path, (field, parent) in enumerate(parents, start=len(paths)):
+        rest = field.path.removeprefix(f"{parent}.").split(".")
         is_array = (cells.kinds[path] == _ARRAY) & (cells.lengths[path] > _EMPTY_ARRAY_BYTES)
         for row in np.flatnonzero(is_array).tolist():
-            exact.setdefault(row, {})[name] = relaxed_text(cells.element(batch, path, row))
+            values = values_at(decode_value(cells.element(batch, path, row)), rest)
+            exact.setdefault(row, {})[field.name] = format_relaxed(list(values))
     arrays.append(exact_array(exact, len(batch)))
     return pa.RecordBatch.from_arrays(arrays, schema=batch_schema(columns)), untyped
 

@@ -24,7 +24,6 @@ from tiering.lifecycle import Operation, begin_operation, lock_dataset_holds
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Dataset, Form
 from tiering.model.hints import LIFT_HOLD_HINT
-from tiering.query import quote_identifier
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.ledger.objects import forget_objects
@@ -130,7 +129,7 @@ def _unit_conditions(stores: Stores, dataset: Dataset, record: SeedRecord) -> It
                 undated_hashes.append(hashes[-1])
         yield (unit.begin, unit.end), _document_condition(hashes)
     if undated_hashes:
-        yield None, f"{quote_identifier(dataset.time_column)} IS NULL AND {_document_condition(undated_hashes)}"
+        yield None, _document_condition(undated_hashes)
 
 
 def _document_condition(hashes: Iterable[str]) -> str:
