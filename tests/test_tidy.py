@@ -339,7 +339,7 @@ def honest(source: Source) -> Iterator[Finding]:
         if "mock" in name.split(".") or name.split(".")[-1] in ("Mock", "MagicMock", "AsyncMock"):
             yield line, f"{name}: use a real server (the `stack` fixture), a directory store or a fault proxy"
     for node in source.attributes("setattr", "patch"):
-        if ast.unparse(node.value) in ("monkeypatch", "mocker", "mock"):
+        if node.attr == "setattr" or ast.unparse(node.value) in ("mocker", "mock"):
             yield node.lineno, f"{ast.unparse(node)}: pass the behaviour in as an argument, or break a real server"
 
 
@@ -431,6 +431,7 @@ PLANTED = [
     (swallows, "tests/a.py", "try:\n    f()\nexcept Exception as exc:\n    log.warning(exc)"),
     (speaks, "tiering/query/a.py", "print(1)"),
     (honest, "tests/a.py", "from unittest import mock"),
+    (honest, "tests/a.py", "with monkeypatch.context() as patch:\n    patch.setattr(a, 'b', c)"),
     (honest, "tests/a.py", "def test(monkeypatch):\n    monkeypatch.setattr(a, 'b', c)"),
     (independent, "tests/a.py", "from tests.cli.test_commands import run"),
     (independent, "benchmarks/a.py", "from tests.cli import test_commands"),

@@ -1,15 +1,12 @@
 """An upgrade by itself never moves or deletes a row of an idle table, whose policy chooses no age rule."""
 
-import os
-import subprocess
-
 import pytest
 
 from flows.lifecycle import expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tests.suites.hints.following import TwinTable, remedies_of
 from tests.suites.upgrade.releases import check_out, python_of
-from tests.support.setups.installation import NOW, CommandResult
+from tests.support.setups.installation import NOW
 
 pytestmark = pytest.mark.slow
 
@@ -25,11 +22,7 @@ class ReleasedTable(TwinTable):
     def tiering(self, *words):
         if self.release is None:
             return super().tiering(*words)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
-        environment["PYTHONPATH"] = str(check_out(self.release))
-        command = [python_of(self.release), "-P", "-m", "tiering.cli", *map(str, words)]
-        done = subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
-        return CommandResult(done.returncode, done.stdout, done.stderr)
+        return self.run_build(check_out(self.release), *words, python=python_of(self.release))
 
     def tiers(self):
         return [unit["tier"] for unit in self.ok("explain", "t", "--at", NOW, "--json").json["units"]]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.suites.upgrade.releases import check_out
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.context import open_current_stores
 from tiering.query.api import query
@@ -24,9 +25,9 @@ def declare(site, policy):
     (site.directory / "deployments" / "policies.yaml").write_text(policy)
 
 
-def open_orders(settings, directory):
+def open_orders(settings, directory, installation=Installation):
     """Each tier has a fraction in `total` and an array on the path of `city`. One cold range has neither."""
-    site = Installation.configured(settings, directory)
+    site = installation.configured(settings, directory)
     declare(site, POLICY)
     orders = [{"_id": 0, "ts": CLEAN, "total": 9, "buyer": "ann"}]
     for at in TIMES.values():
@@ -148,11 +149,14 @@ def test_texts_of_a_collated_collection_are_compared_only_with_collate(fresh_set
             select(site, statement)
 
 
-def test_an_array_on_a_path_is_noticed_in_a_file_that_does_not_mark_it(fresh_settings, tmp_path, monkeypatch):
+class LastRelease(Installation):
+    def tiering(self, *words):
+        return self.run_build(check_out("e029a591b"), *words)
+
+
+def test_an_array_on_a_path_is_noticed_in_a_file_that_does_not_mark_it(fresh_settings, tmp_path):
     """Release 0.9.0 wrote such files."""
-    with monkeypatch.context() as patch:
-        patch.setattr("tiering.stores.bson.typed._list_parents", lambda path: [])
-        patch.setattr("tiering.lifecycle.lake.lake_file.ARRAYS_FOOTER", {})
-        site = open_orders(fresh_settings, tmp_path)
+    site = Installation(open_orders(fresh_settings, tmp_path, LastRelease).directory)
+    site.ok("install")
     with pytest.raises(BadQuery, match="in city"):
         select(site, f"SELECT count(*) FROM orders WHERE city = 'Rome' AND ts < '{CLEAN}'")

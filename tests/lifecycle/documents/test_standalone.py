@@ -1,43 +1,50 @@
 """A standalone server has no transactions. Nothing moves out of it, and what has moved can still come back."""
 
 import pytest
+from pydantic import SecretStr
 
+from tests.support.servers.failpoint_mongo import failpoint_mongo
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.document_dataset import open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle.untier.api import untier_dataset
 from tiering.model import Transition
-from tiering.stores.mongo.move_journal import MoveJournal
+from tiering.stores.mongo import move_journal
 
 pytestmark = pytest.mark.slow
 
 
+def on_server(settings, url):
+    url = SecretStr(url.get_secret_value().replace("/shop?", "/tradingagents?"))
+    return settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
+
+
 def test_no_document_leaves_a_standalone_server(fresh_settings, tmp_path):
-    with (
-        standalone_mongo(tmp_path) as url,
-        open_news(fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})) as world,
-    ):
+    with standalone_mongo(tmp_path) as url, open_news(on_server(fresh_settings, url)) as world:
         world.insert(world.news(days_ago(300), 3))
         with pytest.raises(errors.SchemaMismatch, match="replica set of one member"):
             world.run(Transition.HOT_TO_WARM)
         assert world.left(world.hot) == 3
 
 
-def test_an_interrupted_untier_does_not_bring_back_a_deleted_document(fresh_settings, monkeypatch):
-    with open_news(fresh_settings, suite="") as world:
+def test_an_interrupted_untier_does_not_bring_back_a_deleted_document(fresh_settings, tmp_path):
+    with failpoint_mongo(tmp_path) as url, open_news(on_server(fresh_settings, url), suite="") as world:
         deleted, *others = articles = world.news(days_ago(300), 3)
         world.insert(articles)
         world.run(Transition.HOT_TO_WARM)
-        world.stores.hot_documents.has_transactions = False  # the documents left while it was a replica set
+        world.hot.database.client.admin.command("fsync")  # a standalone server does not replay the oplog
+
+    with standalone_mongo(tmp_path) as url, open_news(on_server(fresh_settings, url), suite="") as world:
 
         def untier():
             return untier_dataset(world.stores, world.dataset, None, None, NOW, "test")
 
-        with monkeypatch.context() as patch:
-            patch.setattr(MoveJournal, "record_returned", interrupt)
-            with pytest.raises(KeyboardInterrupt):
-                untier()
+        # The documents are inserted, and the journal's entry for them is refused.
+        world.hot.database.command("collMod", move_journal.COLLECTION, validator={"kind": {"$ne": "copied"}})
+        (unit,) = untier()
+        assert (bool(unit.handover.problem), world.left(world.hot)) == (True, 3)
+        world.hot.database.command("collMod", move_journal.COLLECTION, validator={})
         world.hot.delete_one({"_id": deleted["_id"]})
 
         (unit,) = untier()
@@ -47,7 +54,3 @@ def test_an_interrupted_untier_does_not_bring_back_a_deleted_document(fresh_sett
         untier()
         world.hot.delete_one({"_id": deleted["_id"]})
         assert world.seen() == raw(others)
-
-
-def interrupt(*_):
-    raise KeyboardInterrupt

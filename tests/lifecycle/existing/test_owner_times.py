@@ -4,10 +4,8 @@ tests/suites/twin/local_times.py draws queries, deletes, updates and conversions
 """
 
 import asyncio
-import os
 import re
 import shlex
-import subprocess
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -57,11 +55,7 @@ datasets:
 
     def run_release(self, commit, *words):
         """Run a command of an earlier release, and return its exit code."""
-        with self.entered():
-            variables = os.environ | {"PYTHONPATH": str(check_out(commit))}
-            return subprocess.run(
-                [python_of(commit), "-m", "tiering.cli", *words], env=variables, check=False
-            ).returncode
+        return self.run_build(check_out(commit), *words, python=python_of(commit)).code
 
     def count_selected(self, *words):
         ran = self.ok(*words, "--dry-run", "--json")

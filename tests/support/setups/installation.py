@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import json
 import os
+import subprocess
+import sys
 from contextlib import chdir, closing, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -85,6 +87,14 @@ class Installation:
         with self.entered(), redirect_stdout(out), redirect_stderr(err):
             code = run(words)
         return CommandResult(code, out.getvalue(), err.getvalue())
+
+    def run_build(self, source, *words, python=sys.executable):
+        """Run a command of the Tiering whose source is in another directory, such as an earlier release."""
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
+        environment["PYTHONPATH"] = str(source)
+        command = [python, "-P", "-m", "tiering.cli", *map(str, words)]
+        done = subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
+        return CommandResult(done.returncode, done.stdout, done.stderr)
 
     @contextmanager
     def entered(self):
