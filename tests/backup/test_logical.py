@@ -68,6 +68,7 @@ def test_what_the_role_cannot_read_or_create_is_named_and_the_rest_is_restored(s
     taken = shop.tiering("backup", "postgresql", "--json")
     [backup] = taken.json["backups"]
     assert (taken.code, backup["state"], "public.over_it" in backup["omitted"]) == (3, "INCOMPLETE", True)
+    assert shop.sql("SELECT state, proven_at FROM tiering.backup") == [("VERIFIED", None)]
     assert "lacks 3 relations" in backup["consistency"]
     assert "over_it" in shop.backup_remarks()[-1]["text"]
     url = server.url(server.create_database())

@@ -18,6 +18,7 @@ from tiering.model.backup import (
     MONTH,
     PGBACKREST_SUFFIX,
     BackupKind,
+    BackupState,
     CatalogueEntry,
     SourceSizes,
     StoreName,
@@ -127,8 +128,13 @@ def read_source_sizes(connection: Connection) -> list[SourceSizes]:
 def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:
     backup = entry.backup
     object_count = len(backup.objects) + (backup.chunks.count if backup.chunks else 0)
+    state = entry.reported_state
+    proven_at = entry.proven_at
+    if entry.gaps and state is BackupState.PROVEN:  # or it would permit the removal of data that it may lack
+        state = BackupState.VERIFIED
+        proven_at = None
     return (
         backup.backup_id, str(backup.store), backup.source, str(backup.kind), backup.parent_id, backup.incarnation,
-        backup.began_at, backup.ended_at, backup.begins, backup.ends, str(entry.reported_state), entry.proven_at,
+        backup.began_at, backup.ended_at, backup.begins, backup.ends, str(state), proven_at,
         entry.problem, object_count, backup.size_bytes, backup.stored_bytes, json.dumps(dict(backup.facts)),
     )  # fmt: skip
