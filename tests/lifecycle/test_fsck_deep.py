@@ -44,12 +44,12 @@ def test_cores_follow_the_cgroup(tmp_path, group, files, is_limited):
 @pytest.mark.skipif(count_cores() < 2, reason="needs two cores")
 def test_a_slow_object_delays_no_other_and_keeps_its_place_in_the_report(fresh_settings):
     with open_bars(fresh_settings) as world, closing(FaultyProxy(fresh_settings.s3_url)) as proxy:
-        for days in (0, 900, 901, 902):
+        for days in (0, 900, 901, 902, 903):
             world.insert_day(days_ago(days))
         world.run()
         world.run()
         stores = world.stores
-        records = stores.ledger.units(world.dataset.name)
+        _, *records = stores.ledger.units(world.dataset.name)  # the oldest is read first, to test the access
         for record in records[:2]:
             key = stores.key(record.location)
             stores.objects._client.put_object(Bucket=stores.lake_bucket, Key=key, Body=bytes(record.size_bytes))

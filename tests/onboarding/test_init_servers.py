@@ -87,8 +87,13 @@ def test_the_url_of_the_application_is_offered_and_saved(site, project):
     )
     own_lines = f"# of the application\nDATABASE_URL='{framework_url}'\n"
     (project / ".env").write_text(own_lines)
+    (project / ".env").chmod(0o644)
     refused = Installation(project).tiering("init", "orders", *OLDER)
     assert (refused.code, "DATABASE_URL" in refused.err, (project / ".env").read_text()) == (2, True, own_lines)
+
+    code, screen = run_on_terminal(project, {"[Y/n]": ""})
+    assert (code, "chmod 600" in screen, (project / ".env").read_text()) == (2, True, own_lines)
+    (project / ".env").chmod(0o600)
 
     code, screen = run_on_terminal(project, {"[Y/n]": ""})
 

@@ -59,11 +59,13 @@ def test_a_decimal_field_is_exact_in_every_tier(site):
     site.fill(lambda number, at: {"at": at, "total": totals[number % 10]})
     site.set_policy(("unit:", "fields: {total: decimal}, unit:"))
     site.tier()
-    ran = site.ok("query", "SELECT sum(total)::text FROM leads", "--json")
+    total = "SELECT sum(total)::text FROM leads"
+    assert "type cannot hold" in site.tiering("query", total).err
+    fits = "(_exact ->> 'total') IS NULL"
+    ran = site.ok("query", f"{total} WHERE {fits}", "--json")
     assert Decimal(ran.json["rows"][0][0]) == 3 * (Decimal("7.6") - 10**20)
-    assert "15 values" in ran.err
-    for where, count in (("total = 0.1", 3), ("total IN (7, 0.5)", 6), ("total <= 0", 6)):
-        assert site.count("leads", where) == count
+    for where, count in (("true", 15), ("total = 0.1", 3), ("total IN (7, 0.5)", 6), ("total <= 0", 6)):
+        assert site.count("leads", f"{where} AND {fits}") == count
     (site.directory / "more.csv").write_text(f"_id,at,total\nloaded,{NOW.isoformat()},19.99\n")
     site.ok("load", "more.csv", "--dataset", "leads")
     assert site.database.leads.find_one("loaded")["total"] == Decimal128("19.99")

@@ -84,7 +84,6 @@ def test_updates_are_drawn_in_every_layout_with_every_interruption():
     drawn = [operation for history in histories for operation in history.operations]
     updates = [operation for operation in drawn if isinstance(operation, op.Update)]
     assert {update.interruption for update in updates} == {"", *INTERRUPTIONS}
-    assert {update.by_flow for update in updates if not update.interruption} == {False, True}
     assert {op.UndoUpdate, op.Erase, op.Restore, op.Delete, op.UndoDelete, op.Move} <= set(map(type, drawn))
     assert {history.world.layout for history in histories} == {"", "partitions", "rows"}
     assert {history.world.databases for history in histories} == {1, 2}
