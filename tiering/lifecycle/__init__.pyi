@@ -38,6 +38,7 @@ from .operations.declarations import Operation as Operation
 from .operations.entry import begin_operation as begin_operation
 from .pacer import WritePacer as WritePacer
 from .pacer import pacer_of as pacer_of
+from .replaced_versions import remove_resolved as remove_resolved
 from .resolve import Combination as Combination
 from .resolve import ConflictDescription as ConflictDescription
 from .resolve import check_collection as check_collection

@@ -1,8 +1,7 @@
 """Find and resolve conflicts between hot MongoDB documents and moved documents that have the same `_id`.
 
-Resolving a conflict allows the hot document to replace the moved version. The next merge or `tiering untier` does so,
-and keeps the old version for undo. If the time has changed, no merge is due, so the next check removes the old
-version. See documents/conflicts.py.
+Resolving a conflict records that the hot document replaces the moved version, which replaced_versions.py then removes.
+See documents/conflicts.py.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ from tiering.lifecycle.operations.declarations import Operation
 from tiering.lifecycle.operations.entry import begin_operation
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.planning.expiry_time import read_expiry_reference
+from tiering.lifecycle.replaced_versions import remove_replaced, remove_resolved
 from tiering.model import Dataset, State, Unit
 from tiering.model.conflicts import CONFLICTS_COMMAND, conflict_warning
 from tiering.policy.spans import add_span
@@ -35,7 +35,6 @@ from tiering.stores.bson.text import format_id, parse_key, relaxed_text
 from tiering.stores.bson.versions import combine_versions, has_path, missing_paths
 from tiering.stores.ledger import conflicts as ledger
 from tiering.stores.ledger.move_details import Remedy
-from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.mongo.versions import replace_unchanged
 from tiering.stores.mongo.write_records import forget_replacements, replacement_id
@@ -132,7 +131,8 @@ def resolve_conflicts(
         for pair in finder.find_pairs(keys):
             if finder.is_open(pair) and _resolve_pair(stores, dataset, pair, combination, actor):
                 resolved_count += 1
-        return resolved_count
+    remove_resolved(stores, dataset, actor)
+    return resolved_count
 
 
 def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> str:
@@ -184,9 +184,8 @@ def check_collection(
         ledger.put_conflict_count(connection, dataset.name, len(open_keys))
         ledger.forget_resolutions(connection, dataset.name, unused_digests)
     forget_replacements(hot.documents, hot.collection, replacement_ids, began_at)
-    for record in finder.records:
-        if keys := redated_keys.get(record.unit):
-            _remove_replaced(stores, dataset, record, keys, actor)
+    # No merge is due for a version whose successor has another time.
+    remove_replaced(stores, dataset, finder.records, redated_keys, actor)
     for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
         if move.awaits(Remedy.RESOLVE_CONFLICTS) and open_keys.isdisjoint(hot.read_ids(move.unit)):
             with suppress(errors.NotFound):  # another run has released it
@@ -197,14 +196,6 @@ def check_collection(
 def _has_same_unit(dataset: Dataset, pair: VersionPair) -> bool:
     (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
     return bool(at and pair.unit and pair.unit.begin <= at < pair.unit.end)
-
-
-def _remove_replaced(stores: Stores, dataset: Dataset, record: UnitRecord, keys: set[bytes], actor: str) -> None:
-    """Remove replaced versions from a time range, or they would return if the application deleted their successors."""
-    from tiering.lifecycle.reopen.documents import DocumentReopening  # deferred, as this is rarely needed
-
-    with suppress(errors.LeaseHeld, errors.HeldError, errors.CommitConflict):  # the next check tries again
-        DocumentReopening(stores, dataset, datetime.now(UTC), actor).remove_versions(record, keys)
 
 
 def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: datetime) -> bool:

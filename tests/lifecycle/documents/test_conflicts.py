@@ -230,7 +230,7 @@ def test_an_undo_does_not_put_the_kept_version_in_the_trash(site):
         undo = site.tiering("undo", unit)
         assert (undo.code, REMEDY in undo.err, site.conflict_count()) == (1, True, 1)
         site.ok("conflicts", "posts", "--combine", "--add", "views")
-        site.ok("undo", unit)
+        assert "tiering help untier" in site.tiering("undo", unit).err
     site.require_twin_after_untier()
 
 

@@ -1,6 +1,7 @@
 """By default, a write to a moved document ends as in a plain collection, or in an error that loses nothing."""
 
 import asyncio
+import re
 from datetime import timedelta
 
 import pytest
@@ -155,6 +156,60 @@ def test_a_text_id_with_a_new_time_fails_the_reads_that_need_it(site):
     assert (site.total(), site.metrics(collect_quarantines)) == (3002, {})
     site.hits.delete_many({"_id": {"$in": keys}})
     assert site.total() == 1000
+
+
+@pytest.mark.parametrize("is_quarantined", [False, True])
+def test_a_document_that_is_deleted_after_its_conflict_was_resolved_stays_deleted(site, is_quarantined):
+    site.declare("late: accept")
+    keys = site.fill()
+    site.tier()
+    site.hits.insert_many({"_id": key, "at": at, "n": 1} for key, at in zip(keys, (COLD, WARM), strict=True))
+    if is_quarantined:
+        assert site.tiering("run", "merge", "--dataset", "hits", "--at", NOW).code == 3
+
+    site.ok("conflicts", "hits", "--replace")
+    site.hits.delete_many({"_id": {"$in": keys}})
+
+    assert site.total() == 1000
+    site.move("hits", "merge")
+    site.ok("fsck", "--deep", "--at", NOW)
+
+
+def test_a_document_that_a_load_has_replaced_can_be_updated_and_deleted(site, tmp_path):
+    keys = site.fill(lambda at: f"page {at:%F}")
+    site.tier()
+    lines = [f"{key},{at.isoformat()},1" for key, at in zip(keys, (COLD, WARM), strict=True)]
+    (tmp_path / "new.csv").write_text("\n".join(["_id,at,n", *lines]))
+    site.ok("load", tmp_path / "new.csv", "--dataset", "hits", "--on-conflict", "replace")
+
+    site.hits.update_many({"_id": {"$in": keys}}, {"$inc": {"n": 1}})
+    assert site.total() == 1004
+    site.hits.delete_many({"_id": {"$in": keys}})
+    assert site.total() == 1000
+
+
+def test_a_read_fails_if_a_missing_file_could_have_another_version(site):
+    cold_key, _ = site.fill(lambda at: f"page {at:%F}")
+    site.tier()
+    site.hits.update_one({"_id": cold_key}, {"$inc": {"n": 1}, "$setOnInsert": {"at": NOW}}, upsert=True)
+    (key,) = site.lake_keys("lake/hits/year")
+    site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
+
+    ran = site.tiering("query", f"{TOTAL} WHERE \"at\" > '{days_ago(9)}'")
+
+    assert (ran.code, key in ran.err) == (1, True), ran
+
+
+def test_a_client_without_the_lake_fails_while_a_conflict_is_known(site):
+    cold_key, _ = site.fill(lambda at: f"page {at:%F}")
+    site.tier()
+    site.hits.update_one({"_id": cold_key}, {"$inc": {"n": 1}, "$setOnInsert": {"at": NOW}}, upsert=True)
+    assert site.tiering("query", TOTAL).code == 1
+    settings = site.directory / ".env"
+    settings.write_text(re.sub(r"(?m)^TIERING_S3_.*\n", "", settings.read_text()))
+
+    with pytest.raises(errors.DocumentConflict):
+        site.client("read", days_ago(9), days_ago(-1))
 
 
 def test_the_client_replaces_a_moved_document_without_a_conflict(site):

@@ -192,8 +192,11 @@ class DocumentReader:
         dataset = read.dataset
         if not await self._directory.locations(dataset.name, EARLIEST, LATEST, read.seconds):
             return
-        is_thorough = dataset.late == "refuse" or await self._directory.conflict_count(dataset.name, read.seconds)
-        if is_thorough and self._threads.can_open_stores:
+        if dataset.late == "refuse" and self._threads.can_open_stores:
+            await self._search_all_tiers(read, units)
+        elif count := await self._directory.conflict_count(dataset.name, read.seconds):
+            if not self._threads.can_open_stores:  # it cannot tell which documents are affected
+                raise errors.DocumentConflict("read", dataset.name, conflict_cause(count), conflict_hint(dataset.name))
             await self._search_all_tiers(read, units)
         elif units:
             await self._add_late_ids(read, units)

@@ -90,8 +90,6 @@ def conflicts(
             count = check_collection(stores, target, actor())
             text = f"Resolved {plural(resolved, 'conflict')}; {count:,} left."
             output.emit_text({"resolved": resolved, "conflicts": count}, as_json, text)
-            if resolved:
-                output.note(f"Run `tiering run merge --dataset {target.name}` now, which removes the moved versions.")
             is_open = resolved < len(set(ids)) if ids else count > 0
         else:
             entries, count = describe_conflicts(stores, target, ids or (), limit)

@@ -23,6 +23,7 @@ from tiering.ingest.files.plan.names import ParseError, normalise_name
 from tiering.ingest.files.plan.values import ParseProblems
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows_error
+from tiering.lifecycle import remove_resolved
 from tiering.model import Dataset, TimeFormat
 from tiering.model.text import plural
 from tiering.policy import trading_names
@@ -89,6 +90,8 @@ def load_documents(
     if before_writing:
         before_writing()
         documents.write_documents(stores, dataset, (row for _, row in read_rows()), existing, wanted)
+        if wanted is NOT_SAME:
+            remove_resolved(stores, dataset, "load")
     return counts
 
 

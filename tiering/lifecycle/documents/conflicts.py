@@ -80,6 +80,7 @@ class ConflictFinder:
     Args:
         ranges: Search only the Parquet files that overlap one of these periods. None searches all files.
         required: A time range whose file must be readable. Other unreadable files are skipped.
+        skips_damaged: False for a read, which cannot rule out a conflict with a missing or damaged file.
     """
 
     def __init__(
@@ -88,7 +89,10 @@ class ConflictFinder:
         dataset: Dataset,
         ranges: Sequence[tuple[datetime, datetime]] | None = None,
         required: Unit | None = None,
+        *,
+        skips_damaged: bool = True,
     ) -> None:
+        self._skips_damaged = skips_damaged
         self._stores = stores
         self._dataset = dataset
         self._ranges = ranges
@@ -134,7 +138,9 @@ class ConflictFinder:
 
     def confirm(self, keys: Collection[bytes]) -> set[bytes]:
         """Search again for conflicts that were found, because a move may have begun or ended during the search."""
-        finder = ConflictFinder(self._stores, self._dataset, self._ranges, self._required)
+        finder = ConflictFinder(
+            self._stores, self._dataset, self._ranges, self._required, skips_damaged=self._skips_damaged
+        )
         return {pair.key for pair in finder.find_pairs(keys) if finder.is_open(pair)}
 
     def find_conflicts_with(self, moved: RawBatch) -> set[bytes]:
@@ -192,7 +198,8 @@ class ConflictFinder:
             yield versions
 
         cold = [record for record in self.records if record.tier is Tier.COLD and self._is_in_ranges(record.unit)]
-        for record, found_keys in search_files(self._stores, cold, remaining_keys, self._required):
+        found = search_files(self._stores, cold, remaining_keys, self._required, skips_damaged=self._skips_damaged)
+        for record, found_keys in found:
             with self._stores.warm.transaction("list superseded of", record.unit.name, read_only=True) as connection:
                 superseded = list_superseded(connection, self._dataset.name, record.unit.begin)
             if wanted_keys := set(found_keys) - {entry.key for entry in superseded}:

@@ -18,6 +18,7 @@ from tiering import errors
 from tiering.lifecycle.integrity.checked_file import open_checked
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.contents import as_raw_batch
+from tiering.lifecycle.lake.readable import require_objects_exist
 from tiering.model import Dataset, Unit
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
@@ -44,12 +45,17 @@ def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> I
 
 
 def search_files(
-    stores: Stores, records: Sequence[UnitRecord], keys: Collection[bytes], required: Unit | None = None
+    stores: Stores,
+    records: Sequence[UnitRecord],
+    keys: Collection[bytes],
+    required: Unit | None = None,
+    *,
+    skips_damaged: bool = True,
 ) -> Iterator[tuple[UnitRecord, list[bytes]]]:
     """Search Parquet files for documents by `_id`, and yield each matching file's record with the keys found in it.
 
     An unreadable file is skipped, so that it does not stop all other moves. If it is the file of the time range
-    `required`, the error is raised.
+    `required`, the error is raised. Without `skips_damaged`, so is the error for any missing or damaged file.
     """
     if not (records and keys):
         return
@@ -59,9 +65,13 @@ def search_files(
         try:
             texts = _search_file(stores, record, sorted_texts, wanted)
         except (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive) as exc:
+            is_archived = isinstance(exc, errors.InDeepArchive)
             if required and required.begin == record.unit.begin:
                 raise
-            level = logging.DEBUG if isinstance(exc, errors.InDeepArchive) else logging.WARNING
+            if not (skips_damaged or is_archived):
+                require_objects_exist(stores, [record])
+                raise
+            level = logging.DEBUG if is_archived else logging.WARNING
             message = "The lake file of %s was not searched for older versions of documents: %s"
             log.log(level, message, record.unit.name, exc.cause)
             continue

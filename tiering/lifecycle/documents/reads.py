@@ -47,7 +47,7 @@ def require_no_conflict(stores: Stores, dataset: Dataset, where: Filter) -> None
             return
     from tiering.lifecycle.documents.conflicts import ConflictFinder  # deferred, as this is rarely needed
 
-    finder = ConflictFinder(stores, dataset)
+    finder = ConflictFinder(stores, dataset, skips_damaged=False)
     _refuse_read(stores, dataset, finder.confirm([p.key for p in finder.find_all_pairs(where) if finder.is_open(p)]))
 
 
