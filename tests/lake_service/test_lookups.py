@@ -171,7 +171,7 @@ def test_tiering_query_skips_the_same_files(site):
     [(uid,)] = site.sql(f"SELECT upper({UID.format(2300)}::text)")
     assert site.count_with_duckdb(f"id IN ({FIRST_ID}, {FIRST_ID + 2399}, {HOT_ID})") == (3, 2)
     assert site.count_with_duckdb("code = 'user1400'") == site.count_with_duckdb(f"uid = '{uid}'") == (1, 1)
-    assert site.count_with_duckdb("mail = 'M5'") == site.count_with_duckdb("code = 'USER1400' COLLATE NOCASE") == (1, 6)
+    assert site.count_with_duckdb("mail = 'm5'") == site.count_with_duckdb("code = 'USER1400' COLLATE NOCASE") == (1, 6)
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ unsettled untyped unusual update_digest updated_field_ids written_columns
 
 def test_each_released_key_belongs_to_exactly_one_record():
     keys = [field.alias for record in DetailsRecord.__subclasses__() for field in record.model_fields.values()]
-    assert sorted(keys) == sorted([*RELEASED_KEYS, "checked_count", "remedy"])
+    assert sorted(keys) == sorted([*RELEASED_KEYS, "checked_count", "child_rows", "remedy"])
     assert len(RECORD_BY_ATTRIBUTE) == len(keys)
 
 
