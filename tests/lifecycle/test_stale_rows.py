@@ -179,6 +179,14 @@ def test_an_update_of_every_key_or_time_fails_reads_until_the_hint_is_followed(s
     site.assert_answered("sum(v), sum(id), sum(extract(epoch FROM at))::bigint", "true")
 
 
+def test_an_update_of_every_key_fails_reads_after_vacuum_full_too(site):
+    site.both("UPDATE t SET id = id + 1000")
+    site.sql('VACUUM FULL "Shop".t')
+
+    assert "An UPDATE of every key" in site.ask_command("SELECT sum(id) FROM t", "auto")
+    site.assert_refused("sum(id)", "true", WARM, remedy="`tiering ")
+
+
 def test_deleting_all_hot_rows_and_inserting_others_raises_no_alarm(site):
     insert = "INSERT INTO t SELECT n, '{}Z'::timestamptz + n % 40 * interval '2h', n FROM generate_series({}, {}) n"
     site.both("DELETE FROM t WHERE id >= 160")

@@ -18,7 +18,7 @@ from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_source
 from tiering.lifecycle.unfinished import list_stopped_work
 from tiering.model import Dataset
-from tiering.model.migration import LOST, REKEYED, MigrationState
+from tiering.model.migration import LOST, REKEYED, ChangeKind, MigrationState
 from tiering.model.unfinished import ALL_TIME, Staleness, TimeSpan, UnfinishedWork, WorkKind
 from tiering.stores.ledger.table_evidence import read_state
 from tiering.stores.ledger.unfinished import read_open_work
@@ -159,8 +159,8 @@ def read_present_state(
     if evidence.is_blind:
         changes = [replace(change, is_certain=True) for change in evidence.state.changes]
         return replace(evidence.state, changes=tuple(changes))
-    if not is_altered:
-        # The views cannot see a plain UPDATE. They learn of it from the record, if this role may write that.
+    if not is_altered or any(change.kind is ChangeKind.ROWS for change in evidence.state.changes):
+        # The views cannot see a plain UPDATE, or that rows are gone. They read the record, if this role may write it.
         with suppress(errors.TieringError):
             value_changes.record_changes(stores, dataset, lock_timeout_ms, warns=False)
     return evidence.state

@@ -32,6 +32,7 @@ from tiering.model.migration import (
     LOST,
     REKEYED,
     REPLACED,
+    TRUNCATED,
     ChangeKind,
     MigrationState,
     SampledRow,
@@ -420,6 +421,11 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
                 notes.append(_describe_update_after_untier(dataset))
             else:
                 notes.append("To delete the moved rows too, give --discard-rows instead.")
+            if change.cause == TRUNCATED:
+                notes.append(
+                    "An UPDATE of every key or time looks the same after VACUUM FULL. In that case, first revert the "
+                    "UPDATE, and do not discard the rows."
+                )
             continue
         causes.append(f"column {column.name} of {dataset.name} {change.cause}")
         if change.kind is ChangeKind.TYPE and column.name in layout.identifying:
