@@ -35,13 +35,15 @@ def remove_resolved(stores: Stores, dataset: Dataset, actor: str) -> None:
             keys_by_unit[pair.unit].add(pair.key)
     for unit in keys_by_unit:
         _cancel_stopped_move(stores, dataset, unit, actor)
-    remove_replaced(stores, dataset, finder.records, keys_by_unit, actor)
+    for name, cause in remove_replaced(stores, dataset, finder.records, keys_by_unit, actor).items():
+        log.warning("The replaced documents of %s stay until a later run, because %s.", name, cause)
 
 
 def remove_replaced(
     stores: Stores, dataset: Dataset, records: Sequence[UnitRecord], keys_by_unit: Mapping[Unit, Set[bytes]], actor: str
-) -> None:
-    """Remove documents from moved time ranges. A range that is busy or held is left to a later run."""
+) -> dict[str, str]:
+    """Remove documents from moved time ranges. Return the busy or held ranges, which a later run takes, and why."""
+    causes = {}
     for record in records:
         if keys := keys_by_unit.get(record.unit):
             from tiering.lifecycle.reopen.documents import DocumentReopening  # deferred, as this is rarely needed
@@ -49,7 +51,8 @@ def remove_replaced(
             try:
                 DocumentReopening(stores, dataset, datetime.now(UTC), actor).remove_versions(record, keys)
             except (errors.LeaseHeld, errors.HeldError, errors.CommitConflict) as exc:
-                log.info("A later run removes the replaced documents of %s, because %s.", record.unit.name, exc.cause)
+                causes[record.unit.name] = exc.cause
+    return causes
 
 
 def _cancel_stopped_move(stores: Stores, dataset: Dataset, unit: Unit, actor: str) -> None:

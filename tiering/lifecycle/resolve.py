@@ -136,13 +136,15 @@ def resolve_conflicts(
 
 
 def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> str:
-    """Look for conflicts once a day, or now if `is_forced` is set or some are known. Return a warning, or "".
+    """Look for conflicts once a day, or now if `is_forced` is set or some are left. Return a warning, or "".
 
     A check that fails stops no move, because each move checks its own documents.
     """
     try:
         with stores.warm.transaction("count conflicts of", dataset.name, read_only=True) as connection:
-            if not is_forced and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
+            # A resolution remains until its moved version is gone, which may have been waiting for a hold to end.
+            is_needed = is_forced or bool(ledger.list_resolutions(connection, dataset.name))
+            if not is_needed and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
                 return ""
         count = check_collection(stores, dataset, actor, lambda pair: _delays_expiry(stores, dataset, pair, now))
     except errors.TieringError as exc:

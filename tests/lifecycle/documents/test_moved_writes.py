@@ -175,6 +175,21 @@ def test_a_document_that_is_deleted_after_its_conflict_was_resolved_stays_delete
     site.ok("fsck", "--deep", "--at", NOW)
 
 
+def test_a_version_that_a_hold_has_kept_is_removed_by_the_first_run_after_the_hold(site, caplog):
+    keys = site.fill(lambda at: f"page {at:%F}")
+    site.tier()
+    site.hits.insert_many({"_id": key, "at": NOW, "n": 1} for key in keys)
+    site.ok("hold", "place", "hits", "--reason", "a lawsuit")
+    site.ok("conflicts", "hits", "--replace")
+    assert caplog.text.count("legal hold") == 2
+    site.ok("hold", "lift", "hits", "--reason", "settled")
+
+    site.move("hits", "hot-to-warm")
+    site.hits.delete_many({"_id": {"$in": keys}})
+
+    assert site.total() == 1000
+
+
 def test_a_document_that_a_load_has_replaced_can_be_updated_and_deleted(site, tmp_path):
     keys = site.fill(lambda at: f"page {at:%F}")
     site.tier()
