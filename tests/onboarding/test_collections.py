@@ -158,7 +158,8 @@ def test_a_time_can_be_nested_or_in_the_object_id(site, path, column, dated):
     site.both(lambda leads: leads.insert_many(undated))
     site.set_policy(("time_column: at", f"time_column: {path}, fields: {{who: text}}, subject: who"))
     site.tier()
-    assert (len(site.raw("leads")), site.count("leads"), site.count("leads", f"{column} IS NULL")) == (12, 32, 2)
+    dated_count = site.count("leads", f"{column} >= '{TIMES[0]}'")
+    assert (len(site.raw("leads")), site.count("leads"), dated_count) == (12, 32, 30)
     assert site.count("leads", f"{column} >= '{TIMES[5]}' AND {column} < '{TIMES[25]}'") == 20
     with site.entered(), open_sync_access() as access:
         expected = list(site.database.twin.find({"n": {"$gte": 5, "$lt": 25}}).sort(path))

@@ -118,7 +118,7 @@ def _index_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstac
 def find_move_obstacles(server: MongoDatabase, dataset: Dataset) -> list[Obstacle]:
     """List the problems that keep documents from leaving a collection. Those that have left can still come back."""
     options = server.collection_options(dataset.hot_collection)
-    if options is None or "viewOn" in options:
+    if options is None or "viewOn" in options or "timeseries" in options:  # see `find_type_obstacles`
         return []
     obstacles = [*_ttl_obstacles(server, dataset), *_unique_obstacles(server, dataset)]
     if not server.has_transactions:
