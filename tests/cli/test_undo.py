@@ -109,6 +109,7 @@ def test_small_expiries_add_up_and_a_held_unit_returns_against_the_policy(site):
 @slow
 def test_since_undoes_every_later_move_and_erased_rows_do_not_return(fresh_settings, tmp_path):
     site = FewDatasets.on(fresh_settings, tmp_path, "social_posts")
+    site.set_policy(("late: accept", "late: replace"))
     posts = [{"_id": n, "publish_time": days_ago(200), "author": {"user_id": f"user-{n % 2}"}} for n in range(10)]
     extra = {"platform": "x", "message_id": "m", "symbol": "AAPL"}
     with site.mongo() as database:
