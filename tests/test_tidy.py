@@ -120,7 +120,6 @@ EXCEPTIONS = {
         "tiering/tradingagents/seed/removal.py",
         "_remove_tiered_rows",
     ): "the delete has a trash",
-    ("honest", "tests/recovery/test_planted_faults.py", "test_the_final_check_notices"): "it plants faults",
     ("destroys", "tiering/tradingagents/seed/removal.py", "_remove_state_rows"): "samples that can be generated again",
     ("destroys", "tiering/access/client.py", "delete"): "the delete has a trash",
     (
