@@ -91,13 +91,15 @@ def take_inventory(stores: Stores) -> RowInventory:
         if not dataset.has_rows:
             continue
         names = ["_id", "_raw", "_exact"]
+        time = f"CASE WHEN (_exact ->> '{dataset.time_column}') IS NULL THEN {dataset.time_column} END"
         if dataset.form is Form.TABLE:
+            time = dataset.time_column
             with stores.hot.transaction("describe", dataset.name) as connection:
                 names = [name for name, *_ in partitions.described_columns(connection, partitions.hot_parent(dataset))]
         columns = ", ".join(f'"{name}"' for name in names)
         answer = query(
             stores,
-            f"""SELECT coalesce(strftime({dataset.time_column}, '{HOUR}'), 'undated') AS hour, count(*) AS n,
+            f"""SELECT coalesce(strftime({time}, '{HOUR}'), 'undated') AS hour, count(*) AS n,
                        CAST(sum(CAST(hash({columns}) AS HUGEINT)) AS VARCHAR) AS h
                 FROM {dataset.name} GROUP BY 1""",
         )
