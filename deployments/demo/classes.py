@@ -46,7 +46,8 @@ def query_cold_news(stores: Stores) -> str:
     end = cold[-1].unit.end
     answer = query(
         stores,
-        f"""SELECT count(*) AS n, count(DISTINCT symbol) AS symbols, round(avg(sentiment_score), 3) AS mean
+        f"""SELECT count(*) AS n, count(DISTINCT symbol) AS symbols,
+                   round(avg(sentiment_score) FILTER ((_exact ->> 'sentiment_score') IS NULL), 3) AS mean
             FROM {NEWS} WHERE publish_time >= '{begin:%Y-%m-%d}' AND publish_time < '{end:%Y-%m-%d}'""",
     )
     (row,) = answer.to_pylist()
