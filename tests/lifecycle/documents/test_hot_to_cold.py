@@ -175,6 +175,7 @@ def test_a_lost_object_is_recovered_from_the_trash(site):
 
 def test_moves_that_the_last_release_left_unfinished_are_completed(fresh_settings, tmp_path):
     site = OrdersInstallation.configured(fresh_settings, tmp_path)
+    site.set_policy((" late: accept,", ""))  # that release does not know the value
     for number in range(8):
         site.add_orders(OLD_DAY + timedelta(days=number), 3)
     release = str(check_out("f1af5377"))

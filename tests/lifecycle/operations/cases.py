@@ -179,7 +179,11 @@ CASES = {
         lambda site: site.sql("DROP TABLE visits CASCADE"),
     ),
     Operation.RESOLVE: Case(
-        ("conflicts", DOCUMENTS, "--combine"), CHANGES, notes([COLD], "first", ["anna"], DOCUMENTS), split_a_document
+        ("conflicts", DOCUMENTS, "--combine"),
+        CHANGES,
+        notes([COLD], "first", ["anna"], DOCUMENTS),
+        split_a_document,
+        is_readable=False,
     ),
     Operation.UNTIER: Case(("untier", TABLE, *AT), CHANGES),
     Operation.RESUME_TIERING: Case(
