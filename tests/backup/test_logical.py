@@ -52,6 +52,15 @@ def test_a_role_that_cannot_replicate_gets_a_proven_dump_and_the_scratch_server_
 
 
 @pytest.mark.slow
+def test_an_incomplete_backup_is_not_proven_in_the_ledger(server, shop):
+    shop.ok("install")
+    server.admin("CREATE TABLE public.secrets (id int)", *shop.databases)
+    taken = shop.tiering("backup", "postgresql", "--json")
+    assert taken.code == 3, taken.err
+    assert shop.sql("SELECT state, proven_at FROM tiering.backup") == [("VERIFIED", None)]
+
+
+@pytest.mark.slow
 def test_what_the_role_cannot_read_or_create_is_named_and_the_rest_is_restored(server, shop):
     [name] = shop.databases
     server.admin(
@@ -68,7 +77,6 @@ def test_what_the_role_cannot_read_or_create_is_named_and_the_rest_is_restored(s
     taken = shop.tiering("backup", "postgresql", "--json")
     [backup] = taken.json["backups"]
     assert (taken.code, backup["state"], "public.over_it" in backup["omitted"]) == (3, "INCOMPLETE", True)
-    assert shop.sql("SELECT state, proven_at FROM tiering.backup") == [("VERIFIED", None)]
     assert "lacks 3 relations" in backup["consistency"]
     assert "over_it" in shop.backup_remarks()[-1]["text"]
     url = server.url(server.create_database())

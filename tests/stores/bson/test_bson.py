@@ -128,12 +128,18 @@ def test_typed_values_match_the_bson_package(contents: list[dict[str, Any]], pat
         cells = (column.cast(pa.int64()) if kind is Kind.TIMESTAMPTZ else column).to_pylist()
         expected = [slowly(at_path(bson.decode(body, CODEC), path), kind) for body in raw]
         assert untyped.get(name, 0) == sum(value is NotImplemented for value in expected)
-        for cell, value, texts in zip(cells, expected, exact, strict=True):
-            assert (name in texts) == (value is NotImplemented)
+        for cell, value, texts, body in zip(cells, expected, exact, contents, strict=True):
+            assert (name in texts) == (value is NotImplemented or has_array_on(body, path))
             wanted = None if value is NotImplemented else value
             assert cell == wanted or (isinstance(cell, float) and math.isnan(cell) and math.isnan(wanted))
             assert not isinstance(cell, float) or math.copysign(1, cell) == math.copysign(1, wanted) or math.isnan(cell)
     assert rows.column("_raw").to_pylist() == raw
+
+
+def has_array_on(body: dict[str, Any], path: str) -> bool:
+    """Return whether a path leads into an array that has elements."""
+    parents = [at_path(body, path[:index]) for index, character in enumerate(path) if character == "."]
+    return any(isinstance(parent, list) and parent for parent in parents)
 
 
 def at_path(found: Any, path: str) -> Any:
