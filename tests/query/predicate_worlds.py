@@ -53,7 +53,7 @@ class Source(Protocol):
         """Insert new rows at these times and new versions of `corrections`, and return them."""
         ...
 
-    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
+    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any], *, in_lake: bool = False) -> Verdicts:
         """Evaluate the predicates on rows that the source currently holds."""
         ...
 
@@ -89,7 +89,7 @@ class TableSource:
         install.prepare_units(self.stores, self.dataset, NOW)
         return rows
 
-    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
+    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any], *, in_lake: bool = False) -> Verdicts:
         """Evaluate the predicates in the hot table, which still holds these rows."""
         expressions = ", ".join(source_sql(predicate, self.columns) for predicate in predicates)
         with self.stores.hot.transaction("query", "the source") as connection:
@@ -138,10 +138,10 @@ class DocumentSource:
         self.world.insert(fresh)
         return fresh
 
-    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
-        """Evaluate the predicates on the documents' typed values."""
-        rows = [typed_document(self.dataset, body) for body in which]
-        return {row["_id"]: tuple(truth_of(predicate, row) for predicate in predicates) for row in rows}
+    def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any], *, in_lake: bool = False) -> Verdicts:
+        """Evaluate the predicates on the documents' typed values. Other readers of the lake see an ObjectId as text."""
+        rows = [typed_document(self.dataset, body) | ({} if in_lake else {"_id": body["_id"]}) for body in which]
+        return {str(row["_id"]): tuple(truth_of(predicate, row) for predicate in predicates) for row in rows}
 
     def is_in(self, row: Any, units: Sequence[Unit]) -> bool:
         """Return whether a document belongs to one of the units."""
@@ -224,7 +224,7 @@ def spread(source: Source, predicates: Sequence[Predicate], dice: random.Random)
 
     rows = [source.anchor, *insert([*places.hot, *places.warm, *places.cold], ROWS_PER_UNIT)]
     whole = source.verdicts(predicates, rows)
-    lake = source.verdicts(predicates, [row for row in rows if source.is_in(row, places.cold)])
+    lake = source.verdicts(predicates, [row for row in rows if source.is_in(row, places.cold)], in_lake=True)
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
         # Compress every second warm unit; the other moves stay planned.
         move(source, transition, 2 if transition is Transition.COMPRESS else 1)
@@ -232,7 +232,7 @@ def spread(source: Source, predicates: Sequence[Predicate], dice: random.Random)
     corrigible = [row for row in rows if source.is_in(row, late_units)]
     merged = insert(late_units, 5, dice.sample(corrigible, 6))
     whole |= source.verdicts(predicates, merged)
-    lake |= source.verdicts(predicates, [row for row in merged if source.is_in(row, places.cold)])
+    lake |= source.verdicts(predicates, [row for row in merged if source.is_in(row, places.cold)], in_lake=True)
     move(source, Transition.MERGE)
     whole |= source.verdicts(predicates, insert(late_units, 4, dice.sample(corrigible, 6)))
     assert_spread(source, places)

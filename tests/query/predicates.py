@@ -18,6 +18,8 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+from bson import ObjectId
+
 from tiering.model import EXACT_COLUMN, Column, Kind
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -264,6 +266,8 @@ def ordered(value: Any) -> Any:
 def _compared(one: Any, operator: str, other: Any) -> Truth:
     if one is None or other is None:
         return None
+    if isinstance(one, ObjectId):  # as in MongoDB, it is neither less nor greater than a text
+        return {"=": False, "<>": True}.get(operator)
     if isinstance(one, float) != isinstance(other, float):
         one = float(one)
         other = float(other)

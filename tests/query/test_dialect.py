@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation, is_same_value
 from tiering.context import load_policies
+from tiering.errors import PermanentError
 from tiering.model.choices import QueryEngine
 from tiering.query import QueryOptions, run_query
 from tiering.query.plan.syntax import BadQuery
@@ -53,7 +54,6 @@ DIFFERENCES = (  # the expression, and how to get PostgreSQL's result from DuckD
     ("sum(qty / 2)", "sum(qty // 2)"),
     (count(r"path LIKE '%user\_list%'"), count(r"path LIKE '%user\_list%' ESCAPE '\'")),
     (count("path SIMILAR TO '/api/%'"), count("regexp_full_match(path, '/api/.*')")),
-    (count("path !~ '^/api/'"), count("NOT regexp_matches(path, '^/api/')")),
     ("sum(amount)::float", "sum(amount)::float8"),
     ("min(amount * 0.001)::numeric", "min(amount * 0.001)::numeric(38, 10)"),
     (
@@ -64,7 +64,6 @@ DIFFERENCES = (  # the expression, and how to get PostgreSQL's result from DuckD
     ("sum(round(latency))", "sum(round_even(latency, 0))"),
     (count("ratio > 0.1"), count("ratio::float8 > 0.1")),
     ("max(ratio * 3)", "max(ratio::float8 * 3)"),
-    (count("array_length(tags, 1) IS NULL"), count("nullif(len(tags), 0) IS NULL")),
     ("max(created_at) AT TIME ZONE 'UTC+8'", "max(created_at) AT TIME ZONE 'Etc/GMT+8'"),
     (count("city::varchar(3) = 'Gie'"), count("left(city, 3) = 'Gie'")),
     ("max(country)", "rpad(max(country), 3, ' ')"),
@@ -86,7 +85,15 @@ def test_auto_removes_a_difference(site, expression, remedy):
         assert is_same_value(run(site, f"SELECT {remedy} FROM events")[0], expected)
 
 
+def test_auto_reads_an_array_that_is_text_to_duckdb(site):
+    statement = f"SELECT {count('array_length(tags, 1) IS NULL')} FROM events"
+    with pytest.raises(PermanentError, match=r"array_length\(VARCHAR"):
+        run(site, statement)
+    assert run(site, statement, QueryEngine.AUTO) == (site.twin(statement), [])
+
+
 SAME = (
+    "SELECT count(*) FROM events WHERE path !~ '^/api/'",
     "SELECT count(*), (SELECT count(*) FROM public.events) FROM events WHERE id = 5",
     "SELECT public.users.plan, max(e.qty) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",
     "WITH events AS (SELECT * FROM public.events WHERE id < 9) SELECT max(qty), count(*) FROM events WHERE id > 2",
