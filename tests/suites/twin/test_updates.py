@@ -87,7 +87,8 @@ def test_an_update_does_not_continue_after_the_hot_database_has_lost_its_trash(s
         change_count = count_changes(world, increment(pair, "first"))
         world.execute("UPDATE twin SET c0 = c0 + 1")
         world.back_up_postgres()
-        assert run_killed(world, increment(pair, "second"), change_count - 8) is None
+        assert run_killed(world, increment(pair, "second"), change_count * 3 // 4) is None
+        assert list_remedies(pair), "the update is unfinished"
         world.restore_postgres(["hot"])
         pair.command("reconcile")
 
@@ -114,7 +115,7 @@ def test_an_update_that_was_killed_before_its_first_row_is_undone_and_repeated_a
                 break
         pair.backup()
         pair.command(*increment(pair, "killed"))
-        pair.restore()
+        pair.restore(is_compared=False)  # no read succeeds while the update is unfinished
 
         pair.command("undo", "--update", pair.last_update_number())
         pair.command(*increment(pair, "killed"))
