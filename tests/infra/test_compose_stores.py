@@ -103,8 +103,7 @@ def test_volumes_and_settings_of_an_earlier_release_keep_working(tmp_path):
         site.ok("install")
         site.add_articles(now, 1)
         site.add_articles(now - timedelta(days=400), 2)
-        site.move("news", "hot-to-warm", "warm-to-cold", at=now.isoformat())
-        assert ("mongodb/main", "moves") not in site.findings(), "documents move on a standalone server"
+        assert "is a standalone server" in site.tiering("run", "hot-to-warm", "--dataset", "news").stderr
         site.ok("heartbeat", "--seconds", 2)
         compose.down()
 
@@ -114,6 +113,7 @@ def test_volumes_and_settings_of_an_earlier_release_keep_working(tmp_path):
         assert "--enable-object-lock" in site.tiering("install").stderr
         assert site.findings()["s3/tiering-lake", "lake"]["verdict"] == "problem"
         site.ok("install", "--enable-object-lock")
+        site.move("news", "hot-to-warm", "warm-to-cold", at=now.isoformat())
         assert list(site.findings()) == [("s3/tiering-backup", "disk")]
         assert site.archive_audit_log() == {"COMPLIANCE"}
         site.ok("heartbeat", "--seconds", 2)
