@@ -310,7 +310,8 @@ def test_an_erasure_without_the_backup_key_is_not_complete(platform, samples):
 
 
 def run_release(platform, settings, *words):
-    """Run a command of release 0.7.0 in the installation."""
+    """Run a command of release 0.7.0 in the installation, with a policy that it can read."""
+    platform.site.set_policy(("late: accept", "late: complete"))
     variables = {name: value for name, value in environment(settings).items() if not name.startswith("TIERING_")}
     variables["PYTHONPATH"] = str(check_out("0e131b9b"))
     command = [released_python(), "-m", "tiering.cli", *map(str, words), "--json"]
