@@ -59,6 +59,13 @@ def test_following_the_advice_of_lint_on_retired_keys_keeps_the_meaning(head):
     assert (parse(edited), list_findings(edited)) == (parse(head), [])
 
 
+@pytest.mark.parametrize(("schedule", "severity"), [("off", "warning"), ("daily 21:30 UTC", "problem")])
+def test_a_retired_deployment_may_be_switched_off_but_not_scheduled(schedule, severity):
+    head = f"schedules: {{update/on-demand: {schedule}}}"
+    findings = lint(PolicyFile("p.yaml", f"{head}\nshop: {SHOP}", parse(head)))
+    assert [finding.severity for finding in findings if finding.key == "schedules.update/on-demand"] == [severity]
+
+
 @pytest.mark.parametrize("value", ["0.10", "0.8", "1", "0.9.0", "latest", "", "true", "[0.9]", "{a: 1}"])
 def test_another_value_of_defaults_is_an_unknown_key(value):
     with pytest.raises(PolicyError, match=r"defaults.*unknown key"):

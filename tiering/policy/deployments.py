@@ -42,6 +42,7 @@ from tiering.policy.scaling import parse_scaling
 from tiering.policy.schedules import Schedule, cron_every_hours, cron_every_minutes
 from tiering.policy.usage import MONGODB, REDIS, used_stores
 from tiering.upgrade.readers.released_schedules import CLASS_SCHEDULES
+from tiering.upgrade.readers.retired_keys import RETIRED_DEPLOYMENTS
 
 BACKUP_KEY = "backup_key"
 """The entry in `Deployment.needs` for a deployment that cannot run without the backup key."""
@@ -216,7 +217,7 @@ def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> 
             parameters = by_name[name].parameters
             for key in sorted({key for schedule in overrides for key in schedule.parameters} - parameters.keys()):
                 yield name, (at / name).error(f"the flow has no parameter {key!r}", suggest_name(key, parameters)), True
-        elif name in CLASS_SCHEDULES:
+        elif name in CLASS_SCHEDULES or (name in RETIRED_DEPLOYMENTS and not overrides):
             yield name, (at / name).error("the policy has no such deployment", "Remove the line."), False
         else:
             hint = f"{suggest_name(name, by_name)} The names have the form flow/deployment, as in Prefect."

@@ -15,6 +15,9 @@ _ACCEPTED_VALUES: dict[str, tuple[object, ...]] = {
 }
 """A key with any other value is not retired. For example, a data class may be named `defaults`."""
 
+RETIRED_DEPLOYMENTS = ("update/on-demand",)
+"""A line under `schedules:` that switches one of these off is harmless. One that schedules it cannot be obeyed."""
+
 
 def convert_retired_keys(document: dict[Any, Any]) -> dict[Any, Any]:
     """Return a policy document without its retired keys. `defaults: 0.9` still counts as a choice of calendar ages."""
