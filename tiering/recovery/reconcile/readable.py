@@ -32,6 +32,7 @@ from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.copy import read_batches
+from tiering.stores.postgres.enum_columns import list_enum_columns
 from tiering.stores.postgres.rows.children import hot_relation
 
 
@@ -80,6 +81,9 @@ def _measure_rows(stores: Stores, dataset: Dataset, unit: Unit, record: UnitReco
             columns = tuple(columns_in_file(copy.file, columns))
             moved_batches = read_parquet_batches(copy.file, columns)
         elif copy:
+            # A renamed label changes the checksum of warm rows, but not the rows.
+            enum_names = {name for name, *_ in list_enum_columns(copy.source, partitions.warm_parent(dataset.name))}
+            columns = tuple(column for column in columns if column.name not in enum_names - set(dataset.key))
             moved_batches = read_batches(copy.source, copy.relation, columns)
 
         hot = stack.enter_context(stores.hot.transaction("read", unit.name, read_only=True))
