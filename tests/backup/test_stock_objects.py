@@ -119,7 +119,9 @@ def log_in(stack, site, login, *names):
 
 def test_ordinary_objects_fail_no_test_restore_or_drill(caplog):
     with installed() as (stack, site):
-        site.set_policy(ONLY_POSTGRES, ("probe: 1s", "probe: 10min"))
+        # The server of the test restore lacks the extension seg.
+        may_omit = "  postgresql:\n    full:", "  postgresql:\n    may_omit: ['*public.shapes']\n    full:"
+        site.set_policy(ONLY_POSTGRES, ("probe: 1s", "probe: 10min"), may_omit)
         site.sql("ALTER SYSTEM SET max_prepared_transactions = 1")
         stack.restart("postgres")
         site.sql("ALTER SYSTEM RESET max_prepared_transactions")  # as if it were set outside the data directory

@@ -118,7 +118,9 @@ def test_a_change_that_0_9_began_is_finished_in_the_zone_in_which_it_began(shop,
     shop.sql("ALTER TABLE tiering.audit DROP CONSTRAINT stop")
 
     shop.ok("install")
-    assert shop.query("SELECT id FROM orders WHERE id BETWEEN 1 AND 4 AND due_on IS NULL ORDER BY id") == [(1,), (2,)]
+    unchanged = "SELECT id FROM orders WHERE id BETWEEN 1 AND 4 AND due_on IS NULL ORDER BY id"
+    assert query_site_as_stored(shop, unchanged) == [(1,), (2,)]
+    assert "stopped halfway" in shop.tiering("query", unchanged).err
     shop.ok(*words)
 
     zone = "UTC" if choice == "utc" else "Asia/Shanghai"
