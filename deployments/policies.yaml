@@ -173,6 +173,7 @@ datasets:
     time_column: ts
     key: [symbol, market, timeframe, ts, source]
     unit: 1d
+    late: replace  # providers correct old rows
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
     # Queries read this class at once. DEEP_ARCHIVE is cheaper, but needs a restore (docs/runbooks/deep-archive.md).
@@ -183,6 +184,7 @@ datasets:
     time_column: ts
     key: [symbol, market, timeframe, ts, source]
     unit: 1y
+    late: replace
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
     # Backtests need decades of daily bars, so the class's retention of ten years is too short.
@@ -193,6 +195,7 @@ datasets:
     time_column: ts
     key: [symbol, indicator, timeframe, ts]
     unit: 1mo
+    late: replace
     suite: technical_indicators
     sort: [symbol, ts, indicator, timeframe]
     overrides: {warm_to_cold: 1y}
@@ -202,6 +205,7 @@ datasets:
     time_column: ts
     key: [symbol, report_period, report_type, ts, source]
     unit: 1y
+    late: replace
     suite: financial_statements
     sort: [symbol, ts, report_period, report_type, source]
     # This equals the class's retention, so statements expire from the warm tier and never become cold.
@@ -212,6 +216,7 @@ datasets:
     time_column: ts
     key: [strategy, metric, ts]
     unit: 1mo
+    late: replace
 
   # The documents of TradingAgents-CN byte for byte, which `tiering adopt` keeps (docs/tradingagents/adopting.md).
   # They only pass through the warm tier, because the lake compresses them to a tenth.
@@ -220,6 +225,7 @@ datasets:
     time_column: ts
     key: [namespace, series, ts, id, version]
     unit: 3mo
+    late: replace
     subject: subject
     overrides: {hot_to_warm: 7d, warm_to_cold: 7d, compression: –, retention: –}
 
@@ -327,6 +333,7 @@ datasets:
     time_column: ts
     key: [user_id, ts, activity_id]
     unit: 1d
+    late: replace
     suite: user_activity
     subject: user_id
 
@@ -336,6 +343,7 @@ datasets:
     time_column: ts
     key: [ts, event_id]
     unit: 1d
+    late: replace
     suite: audit_log
     subject: user_id
     lock: true

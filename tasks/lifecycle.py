@@ -59,6 +59,9 @@ def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool
             stores, dataset, now, owner, forces_search=forces_search, reconcile=reconcile_if_routine
         ):
             get_run_logger().warning("%s", warning)
+        for waiting in lifecycle.select_cascading(stores, [dataset]):
+            for message in corrections.apply_cascades(stores, waiting, now, owner):
+                get_run_logger().info("%s", message)
 
 
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)

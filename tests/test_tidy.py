@@ -60,6 +60,7 @@ OWN_TABLE_SQL = re.compile(
 )
 # These tables describe the database that they are in, which need not be the ledger's.
 NOT_LEDGER_TABLES = ("heartbeat", "hot_mark", "journal", "late_rule", "late_unit", "text_column")
+NOT_LEDGER_TABLES += ("key_block", "key_cascade", "key_guard", "key_run", "key_set")  # they are in the hot database
 EARLIER_RELEASE = re.compile(
     r"(?i)\b(earlier|older|previous|old|early|first) (Tiering )?releases?\b|\b(releases?|Tiering|before) (up to )?0\.\d"
 )

@@ -119,8 +119,9 @@ def log_in(stack, site, login, *names):
 
 def test_ordinary_objects_fail_no_test_restore_or_drill(caplog):
     with installed() as (stack, site):
-        # The server of the test restore lacks the extension seg.
-        may_omit = "  postgresql:\n    full:", "  postgresql:\n    may_omit: ['*public.shapes']\n    full:"
+        # The server of the test restore lacks the extension seg and the setting app.tenant.
+        patterns = "['*public.shapes', '*public.by_tenant*']"
+        may_omit = "  postgresql:\n    full:", f"  postgresql:\n    may_omit: {patterns}\n    full:"
         site.set_policy(ONLY_POSTGRES, ("probe: 1s", "probe: 10min"), may_omit)
         site.sql("ALTER SYSTEM SET max_prepared_transactions = 1")
         stack.restart("postgres")

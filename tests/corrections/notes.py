@@ -20,7 +20,8 @@ sweep: {undo_window: 1d, grace: 1d}
 datasets:
 """
 DEFINITIONS = {
-    TABLE: "{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}",
+    TABLE: "{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false, "
+    "late: replace}",
     DOCUMENTS: """{class: user_data, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d,
         fields: {person: text, note: text}, subject: person, late: replace, overrides: {compression: never}}""",
 }

@@ -30,7 +30,7 @@ class Orders(Installation):
     def at(cls, settings, directory, *, is_partitioned=False, more_datasets=""):
         site = cls.configured(settings, directory)
         site.table = "hot.orders" if is_partitioned else "public.orders"
-        keys = "class: user_data, time_column: ts, key: [id, ts], unit: 1d, subject: person, lock: false"
+        keys = "class: user_data, time_column: ts, key: [id, ts], unit: 1d, subject: person, lock: false, late: replace"
         if not is_partitioned:
             keys += ", table: public.orders"
         site.policy_file = directory / "deployments" / "policies.yaml"

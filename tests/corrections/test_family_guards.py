@@ -10,6 +10,7 @@ from tests.corrections.tiered_notes import open_notes
 from tests.erasure.erasure_steps import BegunErasure
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.shop import REPLACING
 from tiering import errors
 from tiering.corrections.children import delete_children
 from tiering.corrections.tenants.expire import expire_tenants
@@ -60,7 +61,7 @@ def reply_ids(notes):
 @pytest.mark.parametrize("has_moved", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_parent_that_was_corrected_after_the_query_keeps_its_children(notes, has_moved):
     request, target = snapshot_anna(notes, WARM)
-    notes.sql("INSERT INTO public.visits VALUES (1, 'anna', %s, 'corrected')", (time_of(WARM),))
+    notes.sql(f"{REPLACING} INSERT INTO public.visits VALUES (1, 'anna', %s, 'corrected')", (time_of(WARM),))
     if has_moved:
         notes.of("replies").move(Transition.HOT_TO_WARM)
         notes.move(Transition.MERGE)

@@ -8,7 +8,9 @@ from tiering.corrections import UndoSelection, UpdateStatement, select_update, u
 from tiering.model import Transition
 
 AGES = (HOT, WARM, COLD)
-DEFINITION = """{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}"""
+DEFINITION = (
+    """{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false, late: replace}"""
+)
 SCRIPT = """
 CREATE TABLE public.markets (name text PRIMARY KEY);
 INSERT INTO public.markets VALUES ('US'), ('HK');

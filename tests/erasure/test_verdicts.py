@@ -9,6 +9,7 @@ from bson import Binary, DBRef, ObjectId
 from tests.suites.twin.subjects import COLD, OBJECT_IDS, UUIDS, WARM, SubjectCollection, SubjectTable
 from tests.suites.twin.tenants import YOUNG_DAY, time_of
 from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.shop import REPLACING
 from tiering.erasure.plan import UNTIL_QUERIED
 
 slow = pytest.mark.slow
@@ -114,7 +115,7 @@ def test_children_are_not_erased_by_a_key_that_two_people_have_used(open_table):
     site = open_table(depth=1)
     site.spread()
     site.declare(subject="person")
-    site.sql("INSERT INTO orders VALUES (1, %s, %s)", (BOB, time_of(YOUNG_DAY)))
+    site.sql(f"{REPLACING} INSERT INTO orders VALUES (1, %s, %s)", (BOB, time_of(YOUNG_DAY)))
     assert_refused(site, ANN, "does not show which of them")
 
 

@@ -8,7 +8,7 @@ from prefect import flow
 from flows.lifecycle import expire, hot_to_warm
 from tasks.public import move_range
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.setups.shop import FAMILY, REPLACING, OrdersInstallation
 
 
 @pytest.mark.slow
@@ -40,9 +40,27 @@ def test_the_flows_leave_waiting_rows_and_reopen_one(prefect, fresh_settings, tm
         shop.twin("UPDATE orders SET total = 0 WHERE id = 3")
         columns = "id, number, customer, buyer, total, created_at"
         shop.own(
-            f"INSERT INTO orders ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM twin.orders WHERE id = 3"
+            f"{REPLACING} INSERT INTO orders ({columns}) OVERRIDING SYSTEM VALUE "
+            f"SELECT {columns} FROM twin.orders WHERE id = 3"
         )
         assert hot_to_warm(dataset="orders", at=NOW).count == 0
     assert shop.own("SELECT id FROM orders WHERE created_at < '2026-01-01' ORDER BY id") == [(1,), (2,), (3,)]
     shop.both("DELETE FROM notes WHERE item_id = 6; DELETE FROM orders WHERE id = 3")
+    shop.assert_same_answer(*FAMILY)
+
+
+@pytest.mark.slow
+def test_a_flow_deletes_the_moved_rows_of_a_deleted_customer(prefect, fresh_settings, tmp_path):
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop.both("""UPDATE orders SET created_at = '2026-06-15' WHERE created_at >= '2025-01-03';
+                 DELETE FROM notes WHERE item_id / 2 % 10 = 7;
+                 ALTER TABLE orders DROP CONSTRAINT orders_customer_fkey,
+                 ADD FOREIGN KEY (customer) REFERENCES customers ON DELETE CASCADE""")
+    shop.add_key("orders", "cascade: [customer]")
+    shop.ok("install")
+    with shop.entered():
+        assert hot_to_warm(dataset="orders", at=NOW).count == 3
+        shop.both("DELETE FROM customers WHERE id = 7")
+        assert shop.tiering("query", "SELECT count(*) FROM orders").code == 1
+        hot_to_warm(dataset="orders", at=NOW)
     shop.assert_same_answer(*FAMILY)

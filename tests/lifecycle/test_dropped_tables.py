@@ -103,6 +103,7 @@ def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_pat
 @slow
 def test_no_former_row_reaches_a_new_table_with_the_same_keys_before_the_answer(fresh_settings, tmp_path):
     site = TwoTenants.open(fresh_settings, tmp_path, TABLE + PARTITIONS)
+    site.add_key("t", "late: replace")
     number = site.ok("delete", "t", "--where", "id = 12", "--json").json["number"]
     site.own(f"DROP TABLE t; {TABLE} PARTITION BY RANGE (at); CREATE TABLE rest PARTITION OF t DEFAULT")
     site.own("INSERT INTO t SELECT id, gone, 'second', at FROM twin.t WHERE id >= 20")

@@ -18,7 +18,7 @@ from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation
-from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.setups.shop import FAMILY, REPLACING, OrdersInstallation
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access
 
@@ -143,7 +143,8 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
                   CREATE POLICY own ON orders USING (customer = 1)""")
     shop.twin("UPDATE orders SET customer = 2 WHERE id = 1")
     columns = "id, number, customer, buyer, total, created_at"
-    shop.own(f"INSERT INTO orders ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM twin.orders WHERE id = 1")
+    shop.own(f"""{REPLACING} INSERT INTO orders ({columns}) OVERRIDING SYSTEM VALUE
+                 SELECT {columns} FROM twin.orders WHERE id = 1""")
     shop.ok("install")
     compare(reader)
     shop.own(f"REVOKE SELECT ON orders FROM {reader}")

@@ -157,7 +157,8 @@ def test_a_hidden_late_row_still_replaces_its_older_version(partitioning, fresh_
     reader = roles["reader"]
     (tmp_path / "deployments" / "policies.yaml").write_text(
         "app: {hot_to_warm: 1mo, compression: 2mo, warm_to_cold: 9y, retention: 10y}\n"
-        "datasets: {events: {class: app, table: public.events, time_column: at, key: [id, at], unit: 1mo}}"
+        "datasets: {events: {class: app, table: public.events, time_column: at, key: [id, at], unit: 1mo,\n"
+        "                    late: replace}}"
     )
     site.sql(f"CREATE TABLE events (id int, at timestamptz, tenant text, PRIMARY KEY (at, id)) {partitioning}")
     if partitioning:

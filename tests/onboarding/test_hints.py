@@ -31,7 +31,8 @@ def test_init_names_the_root_of_a_partition_or_an_inheriting_table(shop):
     assert "partition of public.plans" in shop.tiering("init", "free", "--out", "draft.yaml").err
     shop.sql("CREATE TABLE person (); CREATE TABLE emp () INHERITS (person); CREATE TABLE boss () INHERITS (emp)")
     assert "inherits from public.person" in shop.tiering("init", "public.boss", "--out", "draft.yaml").err
-    shop.set_policy(("events: {class: shop, table: Shop.events", "free: {class: shop, table: public.free"))
+    entry = "free: {class: shop, acknowledge: [unindexed_key], table: public.free"
+    shop.set_policy(("events: {class: shop, table: Shop.events", entry))
     shop.move("free", "hot-to-warm")
     assert shop.sql("SELECT id FROM plans") == [(2,)]
 

@@ -51,7 +51,7 @@ def test_init_names_what_will_change_and_changes_nothing(site):
     assert datasets["order_items"] == {"parent": "orders", "table": "public.order_items", "key": ["id"]}
     assert (datasets["page_views"]["time_column"], datasets["page_views"]["time_format"]) == ("seenAt", "epoch_millis")
     assert datasets["orders"]["time_zone"] == "Europe/Berlin"
-    for name in ("public.revenue", "public.outer_view", "orders_number_key", "public.customers"):
+    for name in ("public.revenue", "public.outer_view", "public.customers", "cascade: [customer_id]"):
         assert name in said(sources["public.orders"])
     assert "no index" in said(sources["public.trades"])
     assert "no time in about 1 of" in said(sources["public.trades"])
@@ -81,7 +81,9 @@ def test_a_key_to_a_child_is_not_reported_as_left_behind(site):
            CREATE TABLE states (id int PRIMARY KEY, run_id int NOT NULL REFERENCES runs ON DELETE CASCADE);
            ALTER TABLE runs ADD state_id int REFERENCES states ON DELETE SET NULL"""
     )
-    assert "its foreign keys to public.flows will not" in said(init(site, "runs")[0]["public.runs"])
+    findings = said(init(site, "runs")[0]["public.runs"])
+    assert "cascade: [flow_id]" in findings
+    assert findings.count("cascade: [") == 1
 
 
 @pytest.mark.slow

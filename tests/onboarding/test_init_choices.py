@@ -82,7 +82,7 @@ def test_a_doubtful_time_waits_for_the_owner(site):
     assert (refusal.code, "event_date" in refusal.err) == (2, True)
 
 
-def test_a_natural_key_is_preferred_and_every_unique_index_is_named(site):
+def test_a_natural_key_is_preferred(site):
     columns = "id int PRIMARY KEY, s text, at timestamptz NOT NULL, UNIQUE (id, at)"
     create(
         site,
@@ -91,10 +91,8 @@ def test_a_natural_key_is_preferred_and_every_unique_index_is_named(site):
         partial=(columns, "n, 'a', at"),
     )
     site.sql("CREATE UNIQUE INDEX some_rows ON partial (s, at) WHERE id > 5")
-    datasets, report = draft(site)
+    datasets, _ = draft(site)
     assert values_of(datasets, "key") == {"bars": ["s", "at"], "gaps": ["id"], "partial": ["id"]}
-    for (index,) in site.sql("SELECT indexname FROM pg_indexes WHERE schemaname = 'public'"):
-        assert index in report
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ USUAL = """
     ALTER TABLE {leaf} SET (fillfactor = 90, autovacuum_enabled = off), SET ACCESS METHOD second_heap;
     CREATE INDEX ON {leaf} (lower(c)); CREATE STATISTICS {t}_stats ON id, n FROM {leaf};
     CREATE POLICY own ON {leaf} USING (n = 1); GRANT SELECT, UPDATE (n) ON {leaf} TO PUBLIC;
-    CREATE TRIGGER touch BEFORE UPDATE OF n ON {leaf} FOR EACH ROW EXECUTE FUNCTION pass();
+    CREATE TRIGGER touch BEFORE INSERT OR UPDATE OF n ON {leaf} FOR EACH ROW EXECUTE FUNCTION pass();
     CREATE VIEW {t}_view AS TABLE {t}; CREATE FUNCTION f({t}) RETURNS bigint RETURN (SELECT count(*) FROM {t})"""
 ANY_TABLE = {
     "": USUAL,
@@ -60,7 +60,7 @@ ORDINARY_TABLE = {
     "and has columns that": "CREATE TABLE {t}_other (x int); CREATE TABLE {t}_heir () INHERITS ({t}, {t}_other)",
     "t_tiered is a foreign table": """CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
         CREATE FOREIGN TABLE t_tiered () INHERITS ({t}) SERVER files OPTIONS (filename '/dev/null')""",
-    "may change them": "CREATE TRIGGER stamp BEFORE INSERT ON {t} FOR EACH ROW EXECUTE FUNCTION pass()",
+    "overlap a moved row": "ALTER TABLE {t} ADD EXCLUDE (id WITH =)",
     "stop replicating when": "CREATE PUBLICATION {t} FOR TABLE {t} WITH (publish = 'insert')",
 }
 PARTITIONED_TABLE = {

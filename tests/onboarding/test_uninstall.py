@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.setups.shop import OrdersInstallation
+from tests.support.setups.shop import REPLACING, OrdersInstallation
 from tiering.context import reuse_stores
 
 SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^(hot|warm|live|tier)' ORDER BY 1"
@@ -25,7 +25,7 @@ def test_uninstall_is_refused_until_nothing_would_be_lost(fresh_settings, tmp_pa
     shop.set_policy(("  events:", "  # events:"))
     assert "Add the dataset to the policy file again" in refusal(shop)
     shop.set_policy()
-    shop.own("INSERT INTO events VALUES (7, 0, '2026-06-01Z')")
+    shop.own(f"{REPLACING} INSERT INTO events VALUES (7, 0, '2026-06-01Z')")
     assert shop.tiering("untier", "events").code == 1
     assert "hot.events_sealed" in refusal(shop)
     shop.own("DELETE FROM events WHERE id = 7")

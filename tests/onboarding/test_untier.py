@@ -7,7 +7,7 @@ from tests.suites.hints.following import CHILD_ENTRY, TABLE, TwinTable
 from tests.support import undone
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import FAMILY, REPLACING
 from tiering import errors
 from tiering.context import open_current_stores, reuse_stores
 from tiering.lifecycle import api as lifecycle
@@ -69,7 +69,9 @@ def test_parents_and_children_come_back_and_stay_until_tiering_resumes(shop):
 def test_rows_follow_the_migrations_and_corrections_since_they_left(events, moves):
     events.move("events", *moves, at="2025-06-01T00:00Z" if "compress" in moves else NOW)
     events.both("ALTER TABLE events RENAME n TO m; ALTER TABLE events ADD channel text NOT NULL DEFAULT 'web'")
-    events.both("INSERT INTO events VALUES (6, -1, '2025-01-01 01:00Z') ON CONFLICT (id) DO UPDATE SET m = -1")
+    events.both(
+        f"{REPLACING} INSERT INTO events VALUES (6, -1, '2025-01-01 01:00Z') ON CONFLICT (id) DO UPDATE SET m = -1"
+    )
     events.ok("untier", "events")
     events.assert_all_in_place("events")
     assert events.sweep_at_once().code == 0
@@ -80,7 +82,7 @@ def test_rows_follow_the_migrations_and_corrections_since_they_left(events, move
 
 def test_a_reused_key_is_named_and_nothing_is_lost(events):
     events.move("events", *TO_COLD)
-    events.own("INSERT INTO events VALUES (7, 0, '2026-06-01Z')")
+    events.own(f"{REPLACING} INSERT INTO events VALUES (7, 0, '2026-06-01Z')")
     refused = events.tiering("untier", "events")
     assert (refused.code, "events_pkey" in refused.err) == (1, True)
     assert events.sweep_at_once().code == 0

@@ -6,7 +6,7 @@ from tests.onboarding.shops import keep_one_month, open_orders
 from tests.support.setups.application import OneTableApplication
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import FAMILY, REPLACING
 
 USERS = "CREATE TABLE users (id int PRIMARY KEY); INSERT INTO users SELECT generate_series(0, 9)"
 pytestmark = pytest.mark.usefixtures("shared_connections")
@@ -23,22 +23,19 @@ def open_cold(settings, directory, columns, values, is_partitioned=False):
 
 
 @slow
-def test_declared_actions_reach_the_rows_that_return(fresh_settings, tmp_path):
-    columns = """a int REFERENCES users ON DELETE CASCADE, b int REFERENCES users ON DELETE SET NULL,
-                 c int DEFAULT 9 REFERENCES users ON DELETE SET DEFAULT"""
-    site = open_cold(fresh_settings, tmp_path, columns, "nullif(n % 10, 0), n % 7, n % 3")
-    site.both("DELETE FROM users WHERE id = 1")
-    [unit] = site.ok("untier", "t", "--json").json["units"]
+def test_rows_that_lost_their_referenced_row_are_withheld_whatever_its_action(fresh_settings, tmp_path):
+    site = open_cold(fresh_settings, tmp_path, "a int REFERENCES users ON DELETE CASCADE", "n % 10")
+    site.both(f"{REPLACING} DELETE FROM users WHERE id = 1")
+    [unit] = site.tiering("untier", "t", "--json").json["units"]
+    assert (unit["returned"], unit["withheld"]) == (270, 30)
+    site.ok("withheld", "t", "--where", "a = 1", "--drop")
     site.assert_all_in_place("t")
-    assert (unit["returned"], unit["removed"]) == (270, 30)
-    assert site.sweep_at_once().code == 0
-    assert site.sql(f"SELECT a, count(*) FROM {unit['trash']} GROUP BY a") == [(1, 30)]
 
 
 @slow
 def test_a_key_that_may_have_been_updated_removes_nothing(fresh_settings, tmp_path):
     site = open_cold(fresh_settings, tmp_path, "a int REFERENCES users ON DELETE CASCADE ON UPDATE CASCADE", "n % 10")
-    site.both("UPDATE users SET id = 11 WHERE id = 1")
+    site.both(f"{REPLACING} UPDATE users SET id = 11 WHERE id = 1")
     assert site.tiering("untier", "t").code == 1
     site.ok("withheld", "t", "--where", "a = 1", "--set", "a = 11")
     site.assert_all_in_place("t")
@@ -50,7 +47,7 @@ def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_se
     columns = "a int REFERENCES users, v int"
     values = "n % 2, CASE n WHEN 2 THEN NULL WHEN 6 THEN 4 ELSE n END"
     site = open_cold(fresh_settings, tmp_path, columns, values, is_partitioned)
-    site.both("DELETE FROM t WHERE a = 1; DELETE FROM users WHERE id = 1; UPDATE t SET v = id")
+    site.both(f"{REPLACING} DELETE FROM t WHERE a = 1; DELETE FROM users WHERE id = 1; UPDATE t SET v = id")
     site.both("ALTER TABLE t ALTER v SET NOT NULL, ADD UNIQUE (v, at)")
     site.ok("convert", "t", "--keep", "v")
     ran = site.tiering("untier", "t")
@@ -73,23 +70,24 @@ def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_se
 def test_a_bad_row_does_not_withhold_the_rows_that_it_refers_to(fresh_settings, tmp_path):
     columns = "next int REFERENCES t (id), v int UNIQUE, UNIQUE (id)"
     site = open_cold(fresh_settings, tmp_path, columns, "CASE WHEN n < 4 THEN n + 1 END, n")
-    site.both("DELETE FROM t WHERE id = 1; UPDATE t SET v = 1 WHERE id = 310")
+    site.both(f"{REPLACING} DELETE FROM t WHERE id = 1; UPDATE t SET v = 1 WHERE id = 310")
     assert site.tiering("untier", "t").code == 1
     site.assert_all_in_place("t")
 
 
 @slow
-def test_children_follow_a_cascade_and_a_drop(fresh_two_database_settings, tmp_path):
+def test_children_are_withheld_and_dropped_with_their_parents(fresh_two_database_settings, tmp_path):
     shop = open_orders(fresh_two_database_settings, tmp_path)
     keep_one_month(shop)
     shop.both("""ALTER TABLE orders DROP CONSTRAINT orders_customer_fkey,
                  ADD FOREIGN KEY (customer) REFERENCES customers ON DELETE CASCADE""")
     shop.move("orders", "hot-to-warm")
-    shop.both("""DELETE FROM notes USING items i, orders o WHERE (item_id, order_id, customer) = (i.id, o.id, 1);
+    shop.both(f"""{REPLACING}
+                 DELETE FROM notes USING items i, orders o WHERE (item_id, order_id, customer) = (i.id, o.id, 1);
                  DELETE FROM customers WHERE id = 1; UPDATE items SET sku = 'new' WHERE id = 4""")
     shop.both("ALTER TABLE items ADD CHECK (sku <> 'sku4')")
     units = [unit for unit in shop.tiering("untier", "orders", "--json").json["units"] if "orders" in unit["unit"]]
-    assert [sum(unit[name] for unit in units) for name in ("removed", "withheld")] == [20, 41], "notes restrict"
+    assert sum(unit["withheld"] for unit in units) == 61
     assert shop.tiering("withheld", "orders", "--where", "id = 2", "--set", "id = 9000").code == 2
     shop.ok("withheld", "items", "--where", "sku = 'sku4'", "--set", "sku = 'new'")
     shop.ok("hold", "place", "orders", "--reason", "case")
@@ -120,20 +118,3 @@ def test_a_managed_partition_returns_without_its_bad_row_and_moves_again_with_it
     site.ok("untier", "market_bars", "--resume-tiering")
     site.move("market_bars", "hot-to-warm")
     assert site.count("market_bars") == 10
-
-
-@slow
-def test_nothing_cascades_from_an_empty_table_or_under_a_hold(fresh_settings, tmp_path):
-    site = open_cold(fresh_settings, tmp_path, "a int REFERENCES users ON DELETE CASCADE", "n % 10")
-
-    def untier():
-        [unit] = site.tiering("untier", "t", "--json").json["units"]
-        return unit["withheld"], unit["removed"]
-
-    site.own("DELETE FROM users")
-    assert untier() == (300, 0)
-    site.own("INSERT INTO users SELECT generate_series(1, 9)")
-    site.ok("hold", "place", "t", "--reason", "case")
-    assert untier() == (30, 0)
-    site.ok("hold", "lift", "t", "--reason", "closed")
-    assert untier() == (0, 30)

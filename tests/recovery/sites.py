@@ -12,7 +12,7 @@ audit_logs: {hot_to_warm: 1d, warm_to_cold: 1y, retention: 7y}
 sweep: {undo_window: 1d, grace: 1d}
 """
 DATASETS = {
-    "market_bars": "class: market_data, time_column: ts, key: [symbol, market, timeframe, ts, source]",
+    "market_bars": "class: market_data, time_column: ts, key: [symbol, market, timeframe, ts, source], late: replace",
     "news": "class: news_data, hot: mongodb, warm: mongodb, time_column: publish_time, key: [publish_time, _id], "
     "fields: {symbol: text, title: text}, late: accept",
     "audit_log": "class: audit_logs, time_column: ts, key: [ts, event_id], lock: true, storage: {GLACIER_IR: 1y}",

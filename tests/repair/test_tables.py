@@ -16,7 +16,7 @@ from tests.support.setups.application import PARTITIONS
 from tests.support.setups.application import POLICY as ONE_TABLE
 from tests.support.setups.installation import NOW
 from tests.support.setups.mistakes import BACKUPS, BackedUpShop, delete_orders
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import FAMILY, REPLACING
 from tests.support.time_keys import make_key, make_undated_keys
 from tests.support.wait import wait_until
 from tiering import errors
@@ -162,7 +162,7 @@ def test_a_partitioned_table_gets_back_cold_rows_and_its_partitions_but_no_expir
     shop.move("t", "hot-to-warm", "warm-to-cold")
     shop.own("INSERT INTO t VALUES (1, '2001-01-01Z', 1)")
     before = shop.back_up()
-    shop.own("INSERT INTO t VALUES (9, '2025-01-10Z', -1)")
+    shop.own(f"{REPLACING} INSERT INTO t VALUES (9, '2025-01-10Z', -1)")
     assert counts_of(shop.repair("t", before, "--replace")) == {"equal": 20, "written": 1}
     shop.move("t", "hot-to-warm", "warm-to-cold", "expire")
     shop.ok("delete", "t", "--where", "id < 4")

@@ -186,23 +186,15 @@ def _emit_units(document: dict[str, object], title: str, units: list[TieredUnit]
     lines = []
     for entry in units:
         name = entry.unit.name
-        handover = entry.handover
-        counts = {
-            "withheld": handover.withheld_count,
-            "removed": handover.removed_count,
-            "changed": handover.changed_count,
-        }
+        withheld_count = entry.handover.withheld_count
         fields = {"unit": name, "from": entry.tier, "rows": entry.row_count, "problem": entry.problem}
-        entries.append({**fields, "returned": entry.returned_count, **counts, "trash": handover.trash_table})
-        if not entry.problem or any(counts.values()):
-            lines.append([name, entry.tier, entry.returned_count, *(count or None for count in counts.values())])
+        entries.append({**fields, "returned": entry.returned_count, "withheld": withheld_count})
+        if not entry.problem or withheld_count:
+            lines.append([name, entry.tier, entry.returned_count, withheld_count or None])
     if lines:
         title += f": {plural(sum(entry.returned_count for entry in units), 'row')} in {plural(len(lines), 'unit')}"
-    table = output.Table(title, ["unit", "from", "rows", "withheld", "removed", "changed"], lines)
+    table = output.Table(title, ["unit", "from", "rows", "withheld"], lines)
     output.emit({**document, "units": entries}, as_json, table)
-    for handover in (entry.handover for entry in units if entry.handover.removed_count):
-        removed = plural(handover.removed_count, "row")
-        output.note(f"ON DELETE CASCADE removed {removed}, kept in {handover.trash_table} for two weeks.")
 
 
 def _describe_problems(units: list[TieredUnit], *, is_table: bool) -> list[str]:

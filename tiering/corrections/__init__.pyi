@@ -1,3 +1,4 @@
+from .cascades import apply_cascades as apply_cascades
 from .condition import DocumentCondition as DocumentCondition
 from .condition import RowCondition as RowCondition
 from .condition import TooManyRows as TooManyRows

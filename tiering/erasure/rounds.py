@@ -27,7 +27,7 @@ from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.hooks.loader import load_platform
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import invalidate_cache, read_holds
+from tiering.lifecycle import invalidate_cache, purge_keys, read_holds
 from tiering.lifecycle.integrity import advance_marks
 from tiering.lifecycle.plan import DatasetHolds, UnitGrid
 from tiering.lifecycle.planning import read_grid
@@ -217,6 +217,7 @@ def run_rounds(
         if not any(plan.erasable for plan in plans.values()):
             break
 
+    purge_keys(stores, [column.dataset for column in locator.survey.columns])
     samples.erase_samples(stores, erasures.values())
     names = {person.name for person in erasures}
     load_platform().rewrite_encrypted(stores, names, locator.finder.find_names, wait_seconds)

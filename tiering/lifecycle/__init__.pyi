@@ -26,6 +26,9 @@ from .install import install_schemas as install_schemas
 from .install import install_tables as install_tables
 from .install import list_databases as list_databases
 from .install import prepare_units as prepare_units
+from .key_upkeep import follow_moved_rows as follow_moved_rows
+from .key_upkeep import outdate_keys as outdate_keys
+from .key_upkeep import purge_keys as purge_keys
 from .kinds import kind_of as kind_of
 from .migration import begin_migration as begin_migration
 from .migration import end_migration as end_migration
@@ -91,6 +94,7 @@ from .undo.undo_requests import undo_moves as undo_moves
 from .undo.undo_unit import preview_rescue as preview_rescue
 from .undo.undo_unit import return_to_superseded as return_to_superseded
 from .unfinished import list_stopped_work as list_stopped_work
+from .unfinished import select_cascading as select_cascading
 from .unfinished import warn_of_stopped_work as warn_of_stopped_work
 from .untier.api import TieredUnit as TieredUnit
 from .untier.api import list_kept_ranges as list_kept_ranges

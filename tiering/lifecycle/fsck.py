@@ -21,6 +21,7 @@ from tiering.lifecycle.fsck_deep import check_warm_contents, start_cold_checks
 from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.damage import check_object, compare_listing, report_damage
+from tiering.lifecycle.key_upkeep import check_keys
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import find_overlaps
@@ -131,6 +132,9 @@ def run_fsck(
             contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
             all_findings += contents
             rows += rows_read
+        # The keys can be compared only with rows that are known to be intact.
+        if not divergences and not reader.unreachable and not any(not finding.is_note for finding in all_findings):
+            all_findings += reader.check(_TABLES, dataset.name, partial(check_keys, stores, dataset, deep=deep))
 
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
     went_back = ledger_may_be_restored(divergences)

@@ -31,7 +31,7 @@ from tiering.lifecycle.schema.columns import (
 )
 from tiering.lifecycle.schema.creation import create_hot_tables
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
-from tiering.lifecycle.schema.guards import guard_column_types, guard_truncation, has_moved_rows
+from tiering.lifecycle.schema.guards import guard_column_types, guard_constraints, guard_truncation, has_moved_rows
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
 from tiering.lifecycle.schema.live_view import close_views, create_view, release_tables
 from tiering.lifecycle.schema.table_layout import (
@@ -239,6 +239,7 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     guard_truncation(stores, dataset)
     follow_columns(stores, dataset, layout, evidence.state)
     if not evidence.state.is_replaced:  # the triggers would complete a new row with the former table's values
+        guard_constraints(stores, dataset, layout.live)
         table_layout.install_late_guard(stores, layout.live)
     pin_definition(stores, dataset, check)
     return layout.live

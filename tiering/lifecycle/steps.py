@@ -32,6 +32,7 @@ from tiering.lifecycle.effects import (
     TransitionEffects,
 )
 from tiering.lifecycle.integrity import marks, validation_results
+from tiering.lifecycle.key_upkeep import follow_moved_rows
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.operations.declarations import Operation
@@ -188,6 +189,8 @@ def run_step(
     }
     if seconds := {move_id: result.seconds for move_id, result in results.items() if result.seconds is not None}:
         stores.ledger.record_stage_seconds(step, seconds)
+    if step is MoveStep.COMMIT:
+        _follow_keys(stores, [result.record for result in results.values() if result.seconds is not None])
     for result in results.values():
         if on_quarantine and result.report and result.record.state is State.QUARANTINED:
             on_quarantine(result.report)
@@ -195,6 +198,14 @@ def run_step(
     if failed:
         raise UnitsFailed.from_outcome(outcome)
     return outcome
+
+
+def _follow_keys(stores: Stores, committed: Sequence[MoveRecord]) -> None:
+    """Update the index of moved keys after moves that have added, replaced or expired rows."""
+    changing = [r for r in committed if r.transition in (Transition.HOT_TO_WARM, Transition.MERGE, Transition.EXPIRE)]
+    for name in {record.unit.dataset for record in changing}:
+        root = require_dataset(stores, require_dataset(stores, name).root.name)
+        follow_moved_rows(stores, root.family, {record.unit.begin for record in changing})
 
 
 @contextlib.contextmanager
@@ -444,4 +455,7 @@ def _quarantine_move(
             validation_results.store_result(connection, record, report.validation, report.passed)
     log.warning("The move %s is quarantined: %s", record, problem)
     # The quarantine has been committed, so after a crash the next run returns the remaining rows (`resume_return`).
-    return return_quarantined_rows(context.with_record(record)) if returns_rows else record
+    if returns_rows:
+        record = return_quarantined_rows(context.with_record(record))
+        follow_moved_rows(context.stores, context.dataset.family, [context.unit.begin])
+    return record

@@ -9,7 +9,7 @@ from tiering.model.unfinished import UNDO_KINDS, UnfinishedWork, WorkKind
 from tiering.stores.ledger.unfinished import read_open_work
 from tiering.stores.opening import Stores
 
-_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.ERASURE, WorkKind.UNTIER, WorkKind.DISCARD, *UNDO_KINDS)
+_FAMILY_KINDS = (WorkKind.DELETE, WorkKind.ERASURE, WorkKind.UNTIER, WorkKind.DISCARD, WorkKind.CASCADE, *UNDO_KINDS)
 """The operations that are recorded under the topmost parent table, but change its child tables too."""
 
 
@@ -40,3 +40,10 @@ def warn_of_stopped_work(stores: Stores, datasets: Iterable[Dataset], warn: Call
     for work in list_stopped_work(stores, datasets):
         if work.kind is WorkKind.UNTIER or work.span is None:
             warn(f"{work.cause}. {work.remedy}")
+
+
+def select_cascading(stores: Stores, names: Collection[str]) -> list[Dataset]:
+    """List those of the named datasets whose moved rows wait to be deleted, because they refer to a deleted row."""
+    with stores.warm.transaction("list", "the cascades", read_only=True) as connection:
+        waiting_names = {work.dataset for work in read_open_work(connection, names) if work.kind is WorkKind.CASCADE}
+    return [dataset for dataset in stores.policies.datasets if dataset.name in waiting_names]

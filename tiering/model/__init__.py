@@ -257,6 +257,8 @@ class Dataset:
             alone.
         move_when: The condition that an old row must meet to be moved, as SQL or as a MongoDB filter in Extended JSON.
             Empty if all old rows move. A child dataset has none, because its rows follow their parent row.
+        guard_constraints: Whether the table's unique indexes and foreign keys also cover its moved rows.
+        cascade: The foreign key columns whose moved rows are deleted with the row that they refer to.
         age_from: Up to which time ages are measured. None if the policy does not choose; see `with_age_rule`.
     """
 
@@ -301,6 +303,8 @@ class Dataset:
     time_tick: int = 1
     move_when: str = ""
     route: str = "auto"
+    guard_constraints: bool = True
+    cascade: tuple[str, ...] = ()
     age_from: AgeFrom | None = field(default=None, compare=False)  # `with_age_rule` returns the same dataset
 
     @property

@@ -51,6 +51,7 @@ class WorkKind(StrEnum):
     UNDO_DELETE = "undo_delete"
     UNDO_EXPIRY = "undo_expiry"
     UNDO_MOVE = "undo_move"
+    CASCADE = "cascade"
 
 
 UNDO_KINDS = (WorkKind.UNDO_DELETE, WorkKind.UNDO_EXPIRY, WorkKind.UNDO_MOVE)
@@ -102,6 +103,7 @@ class UnfinishedWork:
             WorkKind.DISCARD: f"a discard of {name} stopped halfway, so only some of its rows may be gone",
             WorkKind.UNDO_DELETE: f"the undo of a delete from {name} stopped halfway, so only some rows may be back",
             WorkKind.UNDO_EXPIRY: f"the undo of an expiry of {name} stopped halfway, so only some rows may be back",
+            WorkKind.CASCADE: f"moved rows of {name} refer to a row that was deleted, and have yet to be deleted too",
             WorkKind.UNDO_MOVE: f"an undo of {name} stopped halfway, so only some of its changes may be undone",
         }[self.kind]
 
@@ -127,6 +129,10 @@ class UnfinishedWork:
             WorkKind.DELETE: (
                 "To finish it, run the delete again with exactly the same condition. "
                 f"To abandon it, run `tiering undo --delete {self.number}`."
+            ),
+            WorkKind.CASCADE: (
+                "The next run deletes them, unless they are under a legal hold. To do that now, run "
+                f"`tiering run --dataset {self.dataset}`."
             ),
             WorkKind.CONVERSION: f"Run `tiering convert {self.dataset}` to finish the conversion.",
             WorkKind.ERASURE: (

@@ -52,6 +52,7 @@ from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.hypertables import chunks as hypertable
+from tiering.stores.postgres.moved_keys.constraints import describe_refused_deletes
 from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows import in_place
@@ -233,7 +234,7 @@ class _Inspection:
         if chunks:  # the findings of a hypertable depend on its unit and age
             datasets = parse_policies(trial_policy(candidate, self.request.age.span), "the draft").datasets
         for member, dataset in zip(candidate.family, datasets, strict=True):
-            member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
+            member.findings += dict.fromkeys(_table_findings(database, dataset))
             self._add_inventory(database, member, dataset, reports_keys=has_all_children)
             member.profile = read_table_profile(database.connection, dataset, is_one_database=True)
             # Without a sample, as of compressed chunks, the estimates follow from the size on disk.
@@ -415,6 +416,10 @@ class _Inspection:
             key_obstacles = set(find_key_obstacles(database.connection, dataset))
             obstacles = [obstacle for obstacle in obstacles if not (obstacle.is_blocking and obstacle in key_obstacles)]
         self._add_obstacles(candidate, obstacles)
+        for text in describe_refused_deletes(database.connection, dataset):
+            candidate.findings.append(
+                CandidateFinding(text[0].lower() + text[1:].removesuffix("."), needs_decision=True)
+            )
         stuck_names = {obstacle.partition for obstacle in obstacles if obstacle.name not in self.request.acknowledged}
         days = {day for day in candidate.days if day}
         for part in partitions.list_partitions(database.connection, dataset, dataset.table):
@@ -453,33 +458,23 @@ def _key_entry(key: list[str]) -> dict[str, object]:
     return {"key": key} if key else {"append_only": True}
 
 
-def _table_findings(
-    database: DatabaseReflection, dataset: Dataset, family: Sequence[Dataset]
-) -> Iterator[CandidateFinding]:
+def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[CandidateFinding]:
     connection = database.connection
-    structure = database.read_keys(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
     yield from _name_findings(dataset, find_foreign_names(connection, dataset.name, is_installed=False))
     yield from _view_findings(database.list_views(dataset.table))
-    yield from _unique_index_findings([index.name for index in structure.indexes if index.is_unique])
     if dataset.append_only:
         remedy = "If some columns identify a row, write them as `key` instead."
         yield CandidateFinding(
             "the table has no key, so it is append-only: a row that is written again is kept twice", remedy
         )
-    elif not dataset.parent and not dataset.table_key:
-        yield CandidateFinding(f"a new row with the key ({', '.join(dataset.key)}) of a moved row replaces that row")
     if not dataset.parent:
         types = {column.pg_type for column in columns}
         id_types = {pg_type: read_comparison(connection, (), "", pg_type)[0] for pg_type in types}
         yield from suggest_subject((c.name for c in columns if id_types[c.pg_type]), is_collection=False)
         if moves_by_rows(connection, dataset) and not is_hypertable(connection, dataset.table):
             yield from suggest_move_when((column.name for column in columns), is_collection=False)
-    family_tables = {member.table for member in family}
-    if parents := sorted({reference.parent for reference in structure.references} - family_tables):
-        remedy = "If a referenced row is deleted, `tiering untier` applies the ON DELETE action or withholds the row."
-        yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
 
 def _name_findings(dataset: Dataset, taken_names: Sequence[str]) -> Iterator[CandidateFinding]:
@@ -505,12 +500,3 @@ def _view_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
         remedy = "Run reports over all history with `tiering query SQL`."
         yield CandidateFinding(f"views will not show rows that have moved: {', '.join(names)}", remedy)
-
-
-def _unique_index_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
-    if names:
-        remedy = (
-            "An upsert does not find a moved row. A row cannot be moved back while another row has the same unique "
-            "value."
-        )
-        yield CandidateFinding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)

@@ -11,7 +11,15 @@ from tiering import errors
 from tiering.backup import create_bucket
 from tiering.backup.api import backed_up_stores
 from tiering.context import select_datasets
-from tiering.lifecycle import evolve_lake_table, install_dataset, install_tables, prepare_units, record_retention
+from tiering.lifecycle import (
+    evolve_lake_table,
+    follow_moved_rows,
+    install_dataset,
+    install_tables,
+    outdate_keys,
+    prepare_units,
+    record_retention,
+)
 from tiering.lifecycle.compliance import reapply_holds, synchronize_records
 from tiering.lifecycle.schema import (
     create_buckets,
@@ -23,10 +31,13 @@ from tiering.lifecycle.schema import (
 )
 from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
+from tiering.model.text import plural
 from tiering.onboarding.buckets import report_new_bucket, require_capable_buckets, survey_buckets, used_buckets
 from tiering.onboarding.lake_directory import prepare_first_lake, require_suitable_stores
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.moved_keys.constraints import describe_refused_deletes
+from tiering.stores.postgres.moved_keys.index import has_guards
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +63,7 @@ def install_policy(
     data_class: str | None,
     enables_lock: bool,
     allowed_publications: Sequence[str],
+    rebuilds_keys: bool = False,
 ) -> list[InstalledDataset]:
     """Create or update Tiering's metadata tables, the buckets or the lake's directory, and the tables of each dataset.
 
@@ -85,7 +97,10 @@ def install_policy(
     require_applicable_policies(stores, datasets)
     installed = []
     for dataset in datasets:
+        was_guarded = _is_guarded(stores, dataset)
         columns = install_dataset(stores, dataset)
+        if not was_guarded and _is_guarded(stores, dataset):
+            _describe_guards(stores, dataset, warn)
         evolve_lake_table(stores, dataset)
         record_retention(stores, dataset)
         adopted = prepare_units(stores, dataset, now)
@@ -96,10 +111,50 @@ def install_policy(
             require_movable(stores, dataset)
         except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
             warn(f"The moves of {dataset.name} are paused: {exc.cause}. {exc.hint}")
+    if rebuilds_keys:
+        outdate_keys(stores, datasets)
+    for dataset in datasets:
+        _index_moved_keys(stores, dataset, warn)
     for problem in survey_subjects(stores, datasets if data_class else None).problems:
         if problem.effect.is_outstanding:
             warn(f"An erasure cannot search {problem.dataset}: {problem.cause}. {problem.remedy}")
     return installed
+
+
+def _is_guarded(stores: Stores, dataset: Dataset) -> bool:
+    if not dataset.is_tiered_table:
+        return False
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        return has_guards(connection, dataset.name)
+
+
+def _describe_guards(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    """Say which of the application's writes will fail from now on, if the table already has moved rows."""
+    if not stores.ledger.unit_bounds(dataset.name):
+        return
+    warn(
+        f"The unique indexes and foreign keys of {dataset.hot_table} now also cover its moved rows, so a write that "
+        f"conflicts with one of them fails. To turn that off, add `guard_constraints: false` to {dataset.root.name}."
+    )
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        for text in describe_refused_deletes(connection, dataset):
+            warn(text)
+
+
+def _index_moved_keys(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    """Index the keys of rows that moved without a guard, and report those that already violate a constraint."""
+    rebuilt = follow_moved_rows(stores, [dataset], finds_orphans=True)
+    for name, count in rebuilt.orphan_counts.items():
+        warn(
+            f"The foreign key {name} finds no referenced row for {plural(count, 'moved row')} of {dataset.name}. "
+            "Insert the missing rows again, or remove the moved ones with "
+            f"`tiering delete {dataset.root.name} --where CONDITION`."
+        )
+    if rebuilt.row_count:
+        from tiering.query import find_reused_keys  # imports DuckDB
+
+        for finding in find_reused_keys(stores, [dataset]):
+            warn(f"{finding.subject}: {finding.text}. {finding.remedy}")
 
 
 def _warn_of_empty_mongo(settings: Settings, warn: Callable[[str], None]) -> None:

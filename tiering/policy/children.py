@@ -76,7 +76,7 @@ def _with_inherited_keys(
             "this required key is missing",
             "A child dataset needs parent, table and key. If the table has no key, write `append_only: true`.",
         )
-    own_keys = (*CHILD_KEYS, "schema", "tenant_retention", "move_when")
+    own_keys = (*CHILD_KEYS, "schema", "tenant_retention", "move_when", "cascade")
     inherited_keys = {key: value for key, value in root_body.items() if key not in own_keys}
     inherited_keys["time_column"] = root.name_in_children(root.time_column)
     inherited_keys["subject"] = root.subject and root.name_in_children(root.subject)

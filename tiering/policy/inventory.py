@@ -45,7 +45,7 @@ class KindVerdict(Enum):
         PRESERVED: The object leaves with a partition, and returns with it.
         HARMLESS: The object and the move do not affect each other.
         WARNING: The move is allowed, but the table's owner is warned.
-        DOUBT: No data is lost, but rows may be unable to return. This blocks the first install, and is later a warning.
+        DOUBT: This blocks the first install, and is later a warning, because pausing the moves would do more harm.
     """
 
     PRESERVED = auto()
@@ -148,8 +148,8 @@ KINDS = {
         _OF_ROWS, "{table} inherits from {name}, and has columns that {name} lacks",
         "Make each inheriting table a dataset instead."),
     "security label": ItemKind(
-        (WARNING, WARNING, OBSTACLE), "the security labels of {name} on {table} do not apply to moved rows",
-        "Protect the warm tier and the lake by other means, and do not label individual partitions."),
+        _ALWAYS, "the security labels of {name} on {table} do not apply to moved rows",
+        "Remove the labels.", "you protect the warm tier and the lake by other means"),
     # Its columns
     "too many columns": ItemKind(
         _ALWAYS, f"{{table}} has {{name}} columns, and at most {COLUMNS_MAX} can be tiered", "Split the table."),
@@ -179,7 +179,7 @@ KINDS = {
         _ALWAYS, "column {name} of {table} has {detail} values, which PostgreSQL cannot read back",
         "Change the column's type to text."),
     "rounded text": ItemKind(
-        (DOUBT, DOUBT, DOUBT), "column {name} of {table} has {detail} values, whose coordinates are rounded to 15 "
+        _ALWAYS, "column {name} of {table} has {detail} values, whose coordinates are rounded to 15 "
         "decimal places when they are moved",
         "Change the column's type to geometry.", "that is acceptable"),
     "unvalidated domain": ItemKind(
@@ -187,7 +187,7 @@ KINDS = {
         "Validate the constraint with ALTER DOMAIN, or drop it.", "all values satisfy the constraint"),
     # What acts on rows that leave or return
     "unvalidated constraint": ItemKind(
-        (DOUBT, DOUBT, PRESERVED), "the constraint {name} of {table} is NOT VALID, and rows that violate it "
+        (OBSTACLE, OBSTACLE, PRESERVED), "the constraint {name} of {table} is NOT VALID, and rows that violate it "
         "cannot be moved back",
         "Run `ALTER TABLE {quoted} VALIDATE CONSTRAINT {detail}`.", "`tiering untier` may withhold such rows"),
     "write rule": ItemKind(
@@ -195,14 +195,13 @@ KINDS = {
     "delete trigger": ItemKind(
         _OF_ROWS, "the trigger {name} on {table} fires for rows that are moved out, as if they were deleted",
         _SKIP_REMEDY, "that is acceptable"),
-    "before insert trigger": ItemKind(
-        (DOUBT, HARMLESS, PRESERVED), "the trigger {name} on {table} fires for rows that are moved back, and "
-        "may change them",
-        _SKIP_REMEDY, "the trigger does not change old rows"),
     "insert trigger": ItemKind(
-        (WARNING, HARMLESS, PRESERVED), "the trigger {name} on {table} fires for rows that are moved back, as "
-        "if they were new",
+        (OBSTACLE, HARMLESS, PRESERVED), "the trigger {name} on {table} would fire for rows that are moved back, as "
+        "if they were new, and Tiering's role cannot disable it",
         _SKIP_REMEDY, "that is acceptable"),
+    "exclusion constraint": ItemKind(
+        (OBSTACLE, OBSTACLE, PRESERVED), "the constraint {name} of {table} would let a new row overlap a moved row",
+        "Leave this table out of the policy.", "new rows never overlap rows that are old enough to move"),
     # What depends on it. Between ordinary tables, the policy's families decide on a foreign key (rows/obstacles.py).
     "foreign key": ItemKind(
         (HARMLESS, OBSTACLE, OBSTACLE), "foreign keys refer to {table}, whose rows will move to other tiers: {name}",
@@ -210,9 +209,9 @@ KINDS = {
     "view": ItemKind(_OF_PARTITION, "views read it directly: {name}",
         "Change those views to read the partitioned table."),
     "other pg_policy": ItemKind(
-        (WARNING, WARNING, OBSTACLE), "the {name} reads {table}, and will not find rows that have been moved",
-        "Make sure that the policy does not grant more access without those rows, and that it does not refer to "
-        "an individual partition."),
+        _ALWAYS, "the {name} reads {table}, and will not find rows that have been moved",
+        "Let the policy read another table.",
+        "the policy grants no more access without those rows, and refers to no individual partition"),
     # TimescaleDB's jobs
     "long refresh": ItemKind(
         _OF_ROWS, "the continuous aggregate {name} refreshes ranges older than {detail}, and can lose its "

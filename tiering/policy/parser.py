@@ -90,7 +90,7 @@ OPTIONAL_KEYS = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
-    *(move_when.KEY, AGE_FROM),
+    *(move_when.KEY, AGE_FROM, "guard_constraints", "cascade"),
 )
 
 NAME_LENGTH_MAX = 40
@@ -214,6 +214,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         history_schema=_read_history_schema(fields, at / "history_schema"),
         route=_read_route(fields, at / "route"),
     )
+    dataset = _with_guards(dataset, fields, at)
     dataset = replace(
         dataset,
         late=_read_late(fields, dataset, at / "late"),
@@ -282,7 +283,19 @@ def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
 def _read_late(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> str:
     if dataset.hot == "mongodb":
         return at.read_choice(convert_late(fields.get("late", "refuse")), ("refuse", "accept", "replace"), "value")
-    return at.read_choice(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value")
+    default = "refuse" if dataset.hot == "postgresql" and dataset.guard_constraints else "replace"
+    return at.read_choice(fields.get("late", default), ("replace", "keep", "refuse"), "value")
+
+
+def _with_guards(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
+    is_guarded = _read_flag(fields.get("guard_constraints", True), at / "guard_constraints")
+    cascade = _read_columns(fields.get("cascade") or [], at / "cascade")
+    for name in sorted(fields.keys() & {"guard_constraints", "cascade"}):
+        if dataset.hot != "postgresql":
+            raise (at / name).error("this key applies only to a table", "Remove the key from the policy file.")
+    if cascade and not is_guarded:
+        raise (at / "cascade").error("this key needs the guards", "Remove either `cascade` or `guard_constraints`.")
+    return replace(dataset, guard_constraints=is_guarded, cascade=cascade)
 
 
 def _read_cold_rows(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> ColdRows:
@@ -312,7 +325,7 @@ def _read_append_only(fields: dict[str, Any], at: PolicyKey) -> bool:
         raise (at / "append_only").error(
             "this key applies only to a dataset with `table`", "Remove `append_only`, and write a `key`."
         )
-    for name in sorted(fields.keys() & {"key", "late"}):
+    for name in sorted(fields.keys() & ({"key"} if "parent" in fields else {"key", "late"})):  # a child inherits `late`
         raise (at / name).error(
             "this setting cannot be combined with `append_only`, because an append-only table has no key",
             f"Remove either `{name}` or `append_only`.",
@@ -628,9 +641,7 @@ def _versioned_fields(dataset: Dataset) -> dict[str, Any]:
     ignored_names = {field.name for field in newer_fields if getattr(dataset, field.name) == field.default}
     ignored_names.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
     ignored_names |= {"schema", "index"}  # they affect no move
-    ignored_names |= (
-        {"late"} if (dataset.hot, dataset.late) == ("mongodb", "refuse") else set()
-    )  # the default of a collection
+    ignored_names |= {"late"} if dataset.late == "refuse" else set()  # the default of a table or a collection
     ignored_names |= {"cold_rows"} if dataset.cold_rows is ColdRows.OMIT else set()  # the value of every collection
     ignored_names |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
     return {name: value for name, value in asdict(dataset).items() if name not in ignored_names}

@@ -1,4 +1,4 @@
-"""Let a query skip Parquet files whose recorded minimum and maximum key values rule out a match.
+"""Let a query skip Parquet files whose minimum and maximum keys, or the index of moved keys, rule out a match.
 
 Text is compared byte by byte, as DuckDB compares it.
 """
@@ -16,7 +16,16 @@ from tiering.model import Column, Kind
 from tiering.query.engine import BoundFilter, DatasetScan
 from tiering.stores.ledger.key_ranges import read_key_ranges
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.units import read_units
+from tiering.stores.ledger.versions import read_key_versions
+from tiering.stores.postgres.moved_keys.index import has_guards, list_sets_without
 from tiering.stores.postgres.slices import has_plain_equality
+
+_LOOKUP_TYPES: dict[Kind, tuple[str, type | None]] = {
+    **dict.fromkeys((Kind.INT2, Kind.INT4, Kind.INT8), ("bigint", int)),
+    Kind.TEXT: ("text", str),
+    Kind.UUID: ("uuid", str),
+}
 
 
 def skip_by_key(connection: Connection, scan: DatasetScan, cold: list[UnitRecord]) -> list[UnitRecord]:
@@ -30,7 +39,35 @@ def skip_by_key(connection: Connection, scan: DatasetScan, cold: list[UnitRecord
         if cold and column and (values := _comparable_values(column, bound)):
             ranges = read_key_ranges(connection, cold, column.field_id)
             cold = [record for record in cold if may_match(bound.operator, values, ranges.get(record.location))]
+    for bound in (*scan.bounds, *scan.value_bounds):
+        column = columns.get(bound.column)
+        if len(cold) > 1 and column and bound.operator == "=" and (values := _comparable_values(column, bound)):
+            cold = _skip_by_index(connection, column, values, cold)
     return cold
+
+
+def _skip_by_index(
+    connection: Connection, column: Column, values: list[Any], cold: list[UnitRecord]
+) -> list[UnitRecord]:
+    """Leave out the time ranges whose keys are indexed, and do not include these values of a guarded column."""
+    name = cold[0].unit.dataset
+    pg_type, value_type = _LOOKUP_TYPES.get(column.kind, ("", None))
+    if any(type(value) is not value_type for value in values) or not has_guards(connection, name):
+        return cold
+    if value_type is int and not -(1 << 63) <= values[0] <= values[-1] < 1 << 63:
+        return cold
+    lacking_sets = list_sets_without(connection, name, column.field_id, values, pg_type)
+    if not lacking_sets:
+        return cold
+    # The caller may have listed its files in an earlier snapshot, so each must still be the current one.
+    current = {record.location for record in read_units(connection, name, fingerprints=False)}
+    versions = read_key_versions(connection, name, None)
+    kept = []
+    for record in cold:
+        expected = versions.get(record.unit.begin, ""), record.row_count
+        if record.location not in current or lacking_sets.get(record.unit.begin) != expected:
+            kept.append(record)
+    return kept
 
 
 def may_match(operator: str, values: Sequence[Any], extremes: Sequence[Any] | None) -> bool:

@@ -1,7 +1,6 @@
 """Find duplicate values of keys and unique indexes across all tiers, for `tiering fsck`.
 
-After a row has been moved out of its table, the table's unique indexes no longer prevent a new row from having the same
-values.
+Duplicates can date from before the table had guards, or come from `late: replace` or `guard_constraints: false`.
 
 The search reads the tables in many short transactions, to avoid holding a long snapshot. A concurrent write could cause
 a false match, so any duplicates are then confirmed in a single snapshot.
@@ -10,7 +9,7 @@ a false match, so any duplicates are then confirmed in a single snapshot.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -46,12 +45,12 @@ SEARCH_MEMORY = "128MB"
 _POLICY_KEY = "key"
 
 
-def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
+def find_reused_keys(stores: Stores, datasets: Sequence[Dataset] = ()) -> Iterator[FsckFinding]:
     """Yield an fsck finding for each key or unique index that has duplicate values when all tiers are combined.
 
-    Datasets that have files in S3 deep archive are skipped.
+    Without `datasets`, all are searched. Datasets that have files in S3 deep archive are skipped.
     """
-    for dataset in (dataset for dataset in stores.policies.datasets if dataset.hot == "postgresql"):
+    for dataset in (dataset for dataset in datasets or stores.policies.datasets if dataset.hot == "postgresql"):
         units = stores.ledger.units(dataset.name, fingerprints=False)
         if not dataset.is_tiered or not units or any(map(is_deep_archived, units)):
             continue

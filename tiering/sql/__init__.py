@@ -13,5 +13,5 @@ LEDGER_VERSION = 8
 
 
 def read(name: str) -> str:
-    """Return one script's text: `schemas`, `ledger`, `ledger_<version>`, `live`, `statements` or `late_writes`."""
+    """Return the text of one script, such as `schemas` or `ledger_8`."""
     return files(__name__).joinpath(f"{name}.sql").read_text(encoding="utf-8")

@@ -4,7 +4,7 @@
 -- What `tiering install` last knew of a dataset. The sealed and warm tables have these column names.
 CREATE TABLE IF NOT EXISTS tiering.late_rule (
     dataset   text    PRIMARY KEY,
-    late      text    NOT NULL,     -- the policy's replace, keep or refuse
+    late      text    NOT NULL,     -- the policy's replace, keep or refuse; `indexed` if key_checks.sql refuses
     key       text[]  NOT NULL,
     has_warm  boolean NOT NULL,     -- the ledger and the warm tier are in this database
     hot_table oid     NOT NULL,     -- attnums are valid only for this table, and not after a dump and restore
@@ -43,12 +43,6 @@ LANGUAGE sql STABLE AS $body$
     FROM pg_attribute l JOIN pg_attribute h ON (h.attrelid, h.attname) = (hot, l.attname)
     WHERE l.attrelid = late AND l.attnum > 0 AND NOT l.attisdropped
 $body$;
-
-CREATE OR REPLACE FUNCTION tiering.refuse_old_snapshot(dataset text) RETURNS void LANGUAGE plpgsql AS $body$
-BEGIN
-    RAISE EXCEPTION 'could not serialize access: rows of % have moved since this transaction began', dataset
-        USING ERRCODE = 'serialization_failure', HINT = 'Retry the transaction.';
-END $body$;
 
 -- Called if a dataset has no rule. It returns in a database that was loaded from `pg_dump --schema-only`, which has the
 -- triggers and the moved ranges, but no moved row to guard. In any other database it raises.
@@ -273,6 +267,8 @@ BEGIN
     SELECT * INTO rule FROM tiering.late_rule WHERE dataset = TG_ARGV[0];
     IF NOT FOUND THEN
         PERFORM tiering.require_schema_only_copy(TG_ARGV[0]);
+        RETURN NEW;
+    ELSIF rule.late = 'indexed' AND current_setting('tiering.late', true) IS DISTINCT FROM 'upsert' THEN
         RETURN NEW;
     END IF;
     GET DIAGNOSTICS context = PG_CONTEXT;

@@ -40,6 +40,19 @@ BEGIN
     RETURN concat(' ', array_to_string(array_remove(string_to_array(tokens, ' '), ''), ' '), ' ');
 END $body$;
 
+-- The tokens of a string of statements, followed by those of the prepared statements that it executes.
+CREATE OR REPLACE FUNCTION tiering.sql_tokens_with_prepared(statements text) RETURNS text LANGUAGE plpgsql STABLE AS $body$
+DECLARE
+    tokens text := ' ;' || tiering.sql_tokens(statements);
+BEGIN
+    IF tokens LIKE '% execute %' THEN
+        SELECT concat(tokens, string_agg(';' || tiering.sql_tokens(statement), '')) INTO tokens
+        FROM pg_prepared_statements
+        WHERE name IN (SELECT (tiering.sql_names(m[1], ','))[1] FROM regexp_matches(tokens, ' execute ([^ ]+)', 'g') m);
+    END IF;
+    RETURN tokens;
+END $body$;
+
 -- The names in a list of identifier tokens, such as `a , b` or `hot . bars`.
 CREATE OR REPLACE FUNCTION tiering.sql_names(tokens text, separator text) RETURNS text[] LANGUAGE sql STABLE
 RETURN ARRAY(
@@ -207,7 +220,7 @@ CREATE OR REPLACE FUNCTION tiering.classify(statements text, late regclass, key 
 RETURNS jsonb LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     other    CONSTANT jsonb := '{"action": "other"}';
-    tokens   text := ' ;' || tiering.sql_tokens(statements);
+    tokens   CONSTANT text := tiering.sql_tokens_with_prepared(statements);
     hot      name;
     ts       text;
     verb     text;
@@ -218,11 +231,6 @@ DECLARE
     verdict  jsonb;
     agreed   jsonb;
 BEGIN
-    IF tokens LIKE '% execute %' THEN
-        SELECT concat(tokens, string_agg(';' || tiering.sql_tokens(statement), '')) INTO tokens
-        FROM pg_prepared_statements
-        WHERE name IN (SELECT (tiering.sql_names(m[1], ','))[1] FROM regexp_matches(tokens, ' execute ([^ ]+)', 'g') m);
-    END IF;
     IF strpos(tokens, '''') > 0 THEN
         RETURN other;
     END IF;
@@ -280,4 +288,10 @@ BEGIN
     FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang
     WHERE l.lanname = 'sql' AND p.proname = substring(left(inside, 70) FROM '^([^"]+)" ')::name;
     RETURN coalesce(bodies, (regexp_split_to_array(inside, quote || $r$\n[^\n"]{0,20}PL/[A-Za-z]$r$))[1]);
+END $body$;
+
+CREATE OR REPLACE FUNCTION tiering.refuse_old_snapshot(dataset text) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+    RAISE EXCEPTION 'could not serialize access: rows of % have moved since this transaction began', dataset
+        USING ERRCODE = 'serialization_failure', HINT = 'Retry the transaction.';
 END $body$;

@@ -45,6 +45,7 @@ class Lock(StrEnum):
     DELETE = "tiering.delete {}"  # by its number; it excludes nothing, and only shows that the delete is running
     CACHE_WRITER = "tiering.cache writer {}"  # likewise, for a command that has yet to invalidate the cache
     STAGE_TABLE = "tiering.fill {}"
+    MOVED_KEYS = "tiering.merge keys {}"  # in the hot database
     HEARTBEAT = "tiering.heartbeat"
     SIDE_COPY = "tiering.kept side copy"  # shared by the keepers of side copies, and awaited by an erasure
 

@@ -157,6 +157,10 @@ def test_without_one_of_its_policies_it_shows_no_row(owner, caplog):
     owner.own(PROTECT.format("january") + "CREATE POLICY narrow ON january AS RESTRICTIVE USING (is_shown(n))")
     owner.move()
     owner.own("ALTER FUNCTION is_shown RENAME TO is_visible")
+    refusal = owner.tiering("untier", "views")
+    assert refusal.code == 1
+    assert "acknowledge: [lost_policies]" in refusal.err
+    owner.set_policy(("key: [id]", "key: [id], acknowledge: [lost_policies]"))
     result = owner.ok("untier", "views")
     assert owner.count_as_tenant() == 0
     assert "CREATE POLICY narrow" in result.err + caplog.text

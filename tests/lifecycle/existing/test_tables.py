@@ -10,7 +10,7 @@ from pymongo import MongoClient
 
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import OrdersInstallation
+from tests.support.setups.shop import REPLACING, OrdersInstallation
 from tiering import errors
 from tiering.stores.postgres import locks
 
@@ -147,7 +147,7 @@ def test_migrations_go_on_and_a_partition_may_be_created_again(owner):
     owner.to_lake()
     owner.ok("fsck", "--at", NOW)
     owner.add_partition("2025-02")
-    owner.own("DELETE FROM pages WHERE id = 1")
+    owner.own(f"{REPLACING} DELETE FROM pages WHERE id = 1")
     owner.ok("convert", "views", "--discard", "n")
     refused = owner.tiering("untier", "views")
     assert refused.code

@@ -13,7 +13,7 @@ POLICY = """
 market: {warm_to_cold: 30d, retention: 90y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  bars: {class: market, table: Shop.bars, time_column: ts, key: [symbol, ts], unit: 7d}
+  bars: {class: market, table: Shop.bars, time_column: ts, key: [symbol, ts], unit: 7d, late: replace}
 """
 UNIT = "bars/2026-01-01"
 TABLE = """CREATE TABLE bars (symbol text, ts timestamptz, open float8, close numeric(12, 2), volume bigint,

@@ -16,7 +16,10 @@ from tiering.model.unfinished import Staleness
 from tiering.query.api import query
 
 AGES = (HOT, WARM, COLD, OLDER)
-VISITS = "{class: user_data, table: public.visits, time_column: ts, key: [person, ts], unit: 1d, subject: person}"
+VISITS = (
+    "{class: user_data, table: public.visits, time_column: ts, key: [person, ts], unit: 1d, subject: person, "
+    "late: replace}"
+)
 
 
 class Site(Installation):
@@ -74,8 +77,8 @@ class NotesSite(Site):
     datasets = (TABLE, DOCUMENTS)
 
     def declare(self):
-        text = f"{POLICY}  {TABLE}: {VISITS}\n  {DOCUMENTS}: {DEFINITIONS[DOCUMENTS]}\n"
-        text = text.replace("late: replace", "late: accept")
+        documents = DEFINITIONS[DOCUMENTS].replace("late: replace", "late: accept")
+        text = f"{POLICY}  {TABLE}: {VISITS}\n  {DOCUMENTS}: {documents}\n"
         (self.directory / "deployments" / "policies.yaml").write_text(text)
 
     def fill(self):

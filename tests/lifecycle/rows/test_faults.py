@@ -9,9 +9,8 @@ import pytest
 
 from tests.lifecycle.rows.failures import TRIGGER, interrupt, require_positive
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD, REPLACING
 from tests.support.wait import wait_until
-from tiering.policy.inventory import SKIP_TRIGGER
 
 slow = pytest.mark.slow
 
@@ -74,7 +73,9 @@ def test_a_role_needs_four_rights_and_every_row_but_not_ownership(open_shop, cap
     error = " ".join(mover.tiering("install").err.split())
     assert "GRANT INSERT, UPDATE, DELETE" in error
     assert "BYPASSRLS" in error
-    shop.sql(f'GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "Shop" TO {role}; ALTER ROLE {role} BYPASSRLS')
+    assert 'GRANT TRIGGER ON "Shop"."customers"' in error
+    shop.sql(f"""GRANT INSERT, UPDATE, DELETE, TRIGGER ON ALL TABLES IN SCHEMA "Shop" TO {role};
+                 ALTER ROLE {role} BYPASSRLS""")
     mover.ok("install")
     shop.sql("REVOKE SELECT ON pg_replication_slots FROM PUBLIC")
     assert "`sweep.wal_budget` is not enforced" in mover.ok("plan", "--at", NOW).err + caplog.text
@@ -136,7 +137,8 @@ def test_an_interrupted_seal_continues_after_writes_and_migrations(open_shop):
     interrupt(shop, "orders", 300)
     shop.both("ALTER TABLE items ADD size int DEFAULT 3; ALTER TABLE orders RENAME total TO amount")
     shop.both("UPDATE orders SET amount = 0 WHERE id = 300; UPDATE orders SET created_at = '2025-01-01' WHERE id = 605")
-    shop.own("INSERT INTO orders OVERRIDING SYSTEM VALUE VALUES (1, 'again', 1, '', 1, DEFAULT, '2025-01-01 01:00')")
+    shop.own(f"""{REPLACING} INSERT INTO orders OVERRIDING SYSTEM VALUE
+                 VALUES (1, 'again', 1, '', 1, DEFAULT, '2025-01-01 01:00')""")
     shop.twin("UPDATE orders SET number = 'again', buyer = '' WHERE id = 1")
     shop.assert_same_answer(*FAMILY)
     shop.move("orders", "hot-to-warm")
@@ -145,28 +147,25 @@ def test_an_interrupted_seal_continues_after_writes_and_migrations(open_shop):
 
 
 @slow
-def test_a_reused_key_and_a_trigger_keep_only_their_rows_from_returning(open_shop):
+def test_a_reused_key_keeps_only_its_row_from_returning_and_a_trigger_changes_none(open_shop):
     shop = open_shop(EVENTS)
     require_positive(shop, "events", "n")
     shop.both("UPDATE events SET n = -1 WHERE id = 5")
     interrupt(shop, "events", 1000)
-    shop.own("INSERT INTO events VALUES (1, 99, '2026-06-01Z')")
+    shop.own(f"{REPLACING} INSERT INTO events VALUES (1, 99, '2026-06-01Z')")
     touch = "IF NEW.id = 2 THEN NEW.n = 0; END IF; RETURN NEW"
     shop.own(TRIGGER.format("touch", "BEFORE INSERT ON events FOR EACH ROW", touch))
     assert "Key (id)=(1) already exists" in " ".join(shop.run("events").err.split())
-    assert shop.sql("SELECT id FROM hot.events_sealed ORDER BY 1") == [(1,), (2,)]
+    assert shop.sql("SELECT id FROM hot.events_sealed ORDER BY 1") == [(1,)]
     assert shop.query("SELECT n FROM events WHERE id = 1 ORDER BY 1") == [(1,), (99,)]
     shop.own("DELETE FROM events WHERE id = 1")
-    shop.run("events")
-    assert "inserted: touch" in shop.sql("SELECT problem FROM tiering.move")[0][0]
-    shop.own(TRIGGER.format("touch", f"BEFORE INSERT ON events FOR EACH ROW {SKIP_TRIGGER}", touch))
     shop.run("events")
     shop.assert_all_in_place("events")
 
 
 @slow
 @pytest.mark.parametrize("action", ["NEW.sku = 'touched'", "RETURN NULL"], ids=["changes", "skips"])
-def test_a_trigger_on_a_child_keeps_the_row_and_its_parent_from_returning(open_shop, action):
+def test_a_trigger_on_a_child_does_not_reach_the_rows_that_return(open_shop, action):
     shop = open_shop(PARENT_AND_CHILD, "DROP TABLE IF EXISTS notes; DELETE FROM orders WHERE id BETWEEN 5 AND 600")
     require_positive(shop, "orders", "total")
     shop.both("UPDATE orders SET total = -1 WHERE id = 1")
@@ -174,8 +173,4 @@ def test_a_trigger_on_a_child_keeps_the_row_and_its_parent_from_returning(open_s
     shop.own(TRIGGER.format("touch", "BEFORE INSERT ON items FOR EACH ROW", touch))
     assert shop.run("orders").code == 3
     shop.assert_same_answer(*PARENT_AND_CHILD)
-    assert shop.sql("SELECT id FROM hot.orders_sealed") == [(3,)]
-    assert "inserted: touch" in shop.sql("SELECT problem FROM tiering.move WHERE dataset = 'orders'")[0][0]
-    shop.own(TRIGGER.format("touch", f"BEFORE INSERT ON items FOR EACH ROW {SKIP_TRIGGER}", touch))
-    shop.run("orders")
     shop.assert_all_in_place(*PARENT_AND_CHILD)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.pieces import shorten_pieces
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS
+from tests.support.setups.shop import EVENTS, REPLACING
 from tiering.context import open_current_stores
 from tiering.query.api import query
 from tiering.stores.postgres.connection import fetch_value
@@ -35,7 +35,7 @@ def test_no_snapshot_outlasts_a_piece_and_a_reused_key_is_still_found(open_shop,
         assert len(piece_times) > 20
     shop.ok("fsck", "--deep", "--at", NOW)
     shop.move("events", "compress")
-    shop.own("INSERT INTO events VALUES (12, 0, '2026-06-01Z')")
+    shop.own(f"{REPLACING} INSERT INTO events VALUES (12, 0, '2026-06-01Z')")
     [finding] = shop.tiering("fsck", "--deep", "--at", NOW, "--json").json["findings"]
     assert finding["finding"] == "1 key with several rows: (id) = (12)"
 
@@ -50,9 +50,10 @@ def test_no_snapshot_outlasts_a_piece_and_a_reused_key_is_still_found(open_shop,
 )
 def test_a_key_without_an_index_and_one_with_two_spellings_are_checked(open_shop, change, row):
     shop = open_shop(EVENTS)
+    shop.add_key("events", "acknowledge: [unindexed_key]")
     shop.both(change)
     shop.move("events", "hot-to-warm", "warm-to-cold")
     assert shop.ok("fsck", "--deep", "--at", NOW, "--json").json["findings"] == []
-    shop.own(f"INSERT INTO events VALUES ({row})")
+    shop.own(f"{REPLACING} INSERT INTO events VALUES ({row})")
     [finding] = shop.tiering("fsck", "--deep", "--at", NOW, "--json").json["findings"]
     assert finding["code"] == "reused_key"

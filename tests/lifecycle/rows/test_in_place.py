@@ -352,7 +352,7 @@ def test_waiting_rows_stay_and_the_condition_uses_the_time_zone_of_the_database(
 
 
 def test_a_row_that_was_exported_in_place_is_reopened_and_stays_deleted(open_events):
-    shop = open_events("", with_key("move_when: n > 0"))
+    shop = open_events("", with_key("move_when: n > 0, late: replace"))
     move(shop)
     assert count_exports(shop) == 1
     shop.twin("UPDATE events SET n = 0 WHERE id = 7")

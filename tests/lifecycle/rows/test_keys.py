@@ -6,11 +6,13 @@ import pytest
 
 from tests.suites.hints.following import remedies_of
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD
+from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD, REPLACING
 
 APPEND_ONLY = ("time_column: at, key: [id]", "time_column: at, append_only: true, subject: n")
 DUPLICATES = "ALTER TABLE events DROP CONSTRAINT events_pkey; INSERT INTO events SELECT * FROM events WHERE id < 50;"
 LATE_DUPLICATES = "INSERT INTO events SELECT 1, 1, '2025-01-01 00:10Z' FROM generate_series(1, 2)"
+UNINDEXED = ("  events: {", "  events: {acknowledge: [unindexed_key], ")
+REPLACES = ("  events: {", "  events: {late: replace, ")
 PARTITIONS = """ALTER TABLE events RENAME TO old; CREATE TABLE events (LIKE old) PARTITION BY RANGE (at);
                 CREATE TABLE january PARTITION OF events FOR VALUES FROM ('2025-01-01Z') TO ('2025-02-01Z');
                 CREATE TABLE rest PARTITION OF events DEFAULT; INSERT INTO events TABLE old"""
@@ -83,7 +85,7 @@ def test_a_child_can_be_append_only(open_shop):
 @pytest.mark.slow
 @pytest.mark.parametrize("two_databases", [False, True])
 def test_forced_duplicates_return_and_move_as_append_only(open_shop, two_databases):
-    shop = open_shop(EVENTS, two_databases=two_databases)
+    shop = open_shop(EVENTS, "", UNINDEXED, two_databases=two_databases)
     shop.both(DUPLICATES)
     assert "append_only" in quarantine_problem(shop)
     shop.ok("release", "events", "--force", "--reason", "they are real")
@@ -104,7 +106,7 @@ def test_forced_duplicates_return_and_move_as_append_only(open_shop, two_databas
 @pytest.mark.slow
 @pytest.mark.parametrize(("index", "two_databases"), [("(n, at)", False), ("((n % 5000)) WHERE n > 0", True)])
 def test_a_repeated_import_is_reported_until_the_older_rows_are_deleted(open_shop, index, two_databases):
-    shop = open_shop(EVENTS, two_databases=two_databases)
+    shop = open_shop(EVENTS, "", REPLACES, two_databases=two_databases)
     shop.both(f"CREATE UNIQUE INDEX natural_key ON events {index}; UPDATE events SET n = NULL WHERE id > 1990")
     shop.move("events", "hot-to-warm", "warm-to-cold")
     shop.both(f"""INSERT INTO events SELECT 5000 + id, n, at FROM twin.events WHERE id IN (1, 2, 1999)
@@ -162,7 +164,7 @@ def test_a_refusal_has_the_statement_that_helps(open_shop, change):
 
 @pytest.mark.slow
 def test_a_repeated_value_in_a_partitioned_table_is_deleted_or_forced(open_shop):
-    shop = open_shop(EVENTS, PARTITIONS + "; CREATE UNIQUE INDEX natural_key ON events (n, at)")
+    shop = open_shop(EVENTS, PARTITIONS + "; CREATE UNIQUE INDEX natural_key ON events (n, at)", REPLACES)
     repeat = "INSERT INTO events VALUES (5001, 1, '2025-01-01 00:10Z')"
     shop.move("events", "hot-to-warm")
     shop.own(repeat)
@@ -194,7 +196,8 @@ def test_a_natural_key_may_allow_null(open_shop):
     remedies = [remark["remedy"] for remark in shop.tiering("doctor", "--json").json["remarks"]]
     assert 'Run `ALTER TABLE "Shop"."events" ALTER "n" SET NOT NULL`.' in remedies
     shop.move("events", "hot-to-warm")
-    shop.both("INSERT INTO events VALUES (5000, 1, '2025-01-01 00:10Z') ON CONFLICT (n, at) DO UPDATE SET id = 5000")
+    shop.both(f"""{REPLACING} INSERT INTO events VALUES (5000, 1, '2025-01-01 00:10Z')
+                  ON CONFLICT (n, at) DO UPDATE SET id = 5000""")
     shop.ok("untier", "events")
     shop.assert_all_in_place("events")
 
@@ -214,7 +217,7 @@ def test_forced_late_rows_with_null_keys_reach_a_cold_unit(open_shop):
 
 @pytest.mark.slow
 def test_forced_late_rows_with_one_key_do_not_reach_a_cold_unit(open_shop):
-    shop = open_shop(EVENTS)
+    shop = open_shop(EVENTS, "", UNINDEXED)
     shop.move("events", "hot-to-warm", "warm-to-cold")
     shop.own("""ALTER TABLE events DROP CONSTRAINT events_pkey;
                 INSERT INTO events SELECT 5000, n, '2025-01-05Z' FROM generate_series(1, 2) n""")

@@ -1,7 +1,6 @@
 """Old rows that do not meet `move_when` wait in their table, and every answer stays that of the plain twin."""
 
 import json
-import re
 from contextlib import closing
 
 import psycopg2
@@ -9,7 +8,7 @@ import pytest
 
 from tests.lifecycle.rows.failures import TRIGGER
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD, write_suite
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD, REPLACING, write_suite
 
 pytestmark = pytest.mark.slow
 
@@ -17,9 +16,12 @@ STATUS = """ALTER TABLE orders ADD status text DEFAULT 'closed';
             UPDATE orders SET status = CASE WHEN id % 20 > 0 THEN 'open' END WHERE id % 10 = 0"""
 """A tenth of the orders is not closed. For half of those, the condition is NULL."""
 CLOSED = "status = 'closed'"
-REOPEN = """INSERT INTO orders (id, number, buyer, total, created_at, status) OVERRIDING SYSTEM VALUE
+REOPEN = (
+    REPLACING
+    + """INSERT INTO orders (id, number, buyer, total, created_at, status) OVERRIDING SYSTEM VALUE
             SELECT id, number, buyer, total, created_at, 'open' FROM twin.orders WHERE id IN ({0});
             UPDATE twin.orders SET status = 'open', customer = NULL WHERE id IN ({0})"""
+)
 SHORT_RETENTION = ("retention: 10y", "retention: 16mo")
 
 
@@ -105,7 +107,9 @@ def test_a_reopened_row_gets_its_children_back_and_stays_deleted(open_shop, last
     shop = open_shop(FAMILY, STATUS, when(CLOSED), two_databases=two_databases)
     run_quietly(shop, "hot-to-warm", last_move)
     shop.own(REOPEN.format("3, 6, 9"))
-    shop.own("INSERT INTO items VALUES (12, 6, 'changed'); UPDATE twin.items SET sku = 'changed' WHERE id = 12")
+    shop.own(
+        f"{REPLACING} INSERT INTO items VALUES (12, 6, 'changed'); UPDATE twin.items SET sku = 'changed' WHERE id = 12"
+    )
     assert "Reopened 3 rows of orders/2025-01-01." in shop.run("orders").err
     for children in ("items WHERE order_id IN (3, 6, 9)", "notes WHERE item_id IN (6, 12, 18)"):
         assert shop.own(f"SELECT * FROM {children} ORDER BY id") == shop.twin(f"SELECT * FROM {children} ORDER BY id")
@@ -130,16 +134,10 @@ def test_a_reopened_row_gets_its_children_back_and_stays_deleted(open_shop, last
 def test_children_of_a_reopened_row_do_not_fire_an_insert_trigger(open_shop):
     shop = open_shop(FAMILY, STATUS, when(CLOSED))
     run_quietly(shop, "hot-to-warm", "warm-to-cold")
-    trigger = "CREATE OR REPLACE TRIGGER sell AFTER INSERT ON items FOR EACH ROW {} EXECUTE FUNCTION sell()"
     shop.own("""CREATE TABLE sales (item bigint); CREATE FUNCTION sell() RETURNS trigger LANGUAGE plpgsql
                 SET search_path FROM CURRENT AS 'BEGIN INSERT INTO sales VALUES (new.id); RETURN new; END'""")
-    shop.own(trigger.format(""))
+    shop.own("CREATE TRIGGER sell AFTER INSERT ON items FOR EACH ROW EXECUTE FUNCTION sell()")
     shop.own(REOPEN.format("3"))
-    warning = " ".join(shop.run("orders").err.split())
-    shop.assert_same_answer(*FAMILY)
-
-    [clause] = re.findall(r"Give the trigger the clause `(.*?)`", warning)
-    shop.own(trigger.format(clause))
     run_quietly(shop, "hot-to-warm")
     assert shop.own("TABLE sales") == []
     delete_orders(shop, "3")
@@ -222,7 +220,7 @@ def test_a_row_that_is_linked_to_a_waiting_row_waits_with_it(open_shop):
     assert (old_ids(shop, "events", "at"), traces(shop)) == ([1, 2, 3, 4, 5], before)
 
     # Row 7 is inserted again. It meets the condition, and waits only because of its link.
-    shop.own("INSERT INTO events SELECT * FROM twin.events WHERE id = 7")
+    shop.own(f"{REPLACING} INSERT INTO events SELECT * FROM twin.events WHERE id = 7")
     shop.both("UPDATE events SET cause = 7 WHERE id = 1")
     shop.move("events", "hot-to-warm")
     shop.both("DELETE FROM events WHERE id IN (1, 2, 3, 4, 5, 7)")

@@ -77,6 +77,7 @@ def test_other_kinds_of_tables_move_in_batches(open_shop, change):
 @pytest.mark.slow
 def test_duplicates_of_a_key_without_an_index_all_return(open_shop):
     shop = open_shop(EVENTS)
+    shop.add_key("events", "acknowledge: [unindexed_key]")
     shop.both("ALTER TABLE events DROP CONSTRAINT events_pkey; INSERT INTO events SELECT * FROM events WHERE id > 1")
     assert shop.run("events").code == 3
     shop.assert_all_in_place("events")

@@ -1,5 +1,6 @@
 """Deleting a row that a tiered table refers to is ordinary activity, and not a migration."""
 
+import psycopg2
 import pytest
 
 from tests.support.setups.shop import EVENTS
@@ -17,10 +18,15 @@ def move_events(shop, action):
     shop.move("events", "hot-to-warm")
 
 
-@pytest.mark.parametrize("action", ["SET NULL", pytest.param("SET DEFAULT", marks=pytest.mark.slow)])
-def test_untier_follows_the_deletion_of_a_referenced_row(open_shop, action):
+@pytest.mark.parametrize(
+    ("action", "value"), [("SET NULL", "NULL"), pytest.param("SET DEFAULT", 0, marks=pytest.mark.slow)]
+)
+def test_a_referenced_row_is_deleted_once_the_moved_rows_are_updated(open_shop, action, value):
     shop = open_shop(EVENTS)
     move_events(shop, action)
+    with pytest.raises(psycopg2.errors.ForeignKeyViolation, match="tiering update events"):
+        shop.own("DELETE FROM owners WHERE id = 3")
+    shop.ok("update", "events", "--set", f"n = {value}", "--where", "n = 3")
     shop.both("DELETE FROM owners WHERE id = 3")
     shop.ok("untier", "events")
     shop.assert_all_in_place("events")

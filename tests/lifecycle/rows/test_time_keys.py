@@ -10,7 +10,7 @@ import yaml
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import PARENT_AND_CHILD, OrdersInstallation
+from tests.support.setups.shop import PARENT_AND_CHILD, REPLACING, OrdersInstallation
 from tests.support.time_keys import EPOCH_MILLIS, KEY_TYPES, make_key, make_undated_keys, policy_keys
 from tiering import access
 from tiering.cli.lifecycle.transitions import shown_name
@@ -79,7 +79,7 @@ def test_a_family_moves_is_erased_and_expires_without_its_undated_rows(fresh_set
         assert "4 rows whose id is not" in shop.ok("plan", "--at", NOW, "--json").out
         shop.move("orders", "hot-to-warm", "warm-to-cold")
         assert shop.count("orders") == shop.count("items") == 7
-        shop.own(f"INSERT INTO orders VALUES ('{shop.dated[0]}', 'buyer-number-0', 100)")
+        shop.own(f"{REPLACING} INSERT INTO orders VALUES ('{shop.dated[0]}', 'buyer-number-0', 100)")
         shop.twin("UPDATE orders SET n = 100 WHERE n = 0")
         assert_same_filters(shop)
         with shop.entered(), access.open_sync_access(budgets=PATIENT) as client:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lifecycle.rows.failures import interrupt
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD, REPLACING
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import Budgets, open_access
@@ -88,7 +88,7 @@ def test_a_load_finds_rows_by_the_tables_key_and_fsck_names_a_reused_one(open_sh
     shop.twin("UPDATE events SET n = 7, at = least(at, '2026-06-14Z') WHERE id < 2")
     shop.assert_same_answer("events")
     shop.ok("fsck", "--deep", "--at", NOW)
-    shop.own("INSERT INTO events VALUES (12, 0, '2026-06-01Z')")
+    shop.own(f"{REPLACING} INSERT INTO events VALUES (12, 0, '2026-06-01Z')")
     [finding] = shop.tiering("fsck", "--deep", "--at", NOW, "--json").json["findings"]
     assert (finding["code"], finding["finding"]) == ("reused_key", "1 key with several rows: (id) = (12)")
 
@@ -102,7 +102,8 @@ def test_the_client_reads_and_corrects_a_cold_row_by_its_key(open_shop, fresh_se
         async with open_access(budgets=Budgets(warm=600, cold=600, write=600)) as access:
             assert await access.read_row("events", id=6, budget=600) == row
             assert (await access.read_row("orders", id=610, budget=600))["created_at"] is None
-            await access.write("events", [row | {"n": 1}])
+            with pytest.raises(errors.PermanentError, match="tiering update events"):
+                await access.write("events", [row | {"n": 1}])
             await access.write("events", [row | {"n": 2}], mode="archival")
             with pytest.raises(errors.PermanentError, match="lacks at"):
                 await access.write("events", [{"id": 7, "n": 0}])

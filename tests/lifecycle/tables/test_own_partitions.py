@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 POLICY = """
 local: {hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 2y, retention: 7y}
 datasets:
-  t_local: {class: local, time_column: at, key: [id, at], unit: 1mo}
+  t_local: {class: local, time_column: at, key: [id, at], unit: 1mo, late: replace}
 """
 CORRECT = "INSERT INTO hot.t_local SELECT id, at, -1 FROM warm.t_local WHERE at BETWEEN %s AND %s"
 AROUND_MIDNIGHT = ("2025-10-31 21:30Z", "2025-11-01 00:30Z")

@@ -8,7 +8,7 @@ from tests.support.children import Child
 from tests.support.pieces import shorten_pieces
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import OrdersInstallation
+from tests.support.setups.shop import REPLACING, OrdersInstallation
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.context import open_current_stores
@@ -244,10 +244,10 @@ def test_constraints_and_sequences_cover_every_piece(fresh_settings, tmp_path, i
     site = Views.create(fresh_settings, tmp_path, row_count, is_partitioned=is_partitioned)
     site.move("views", "hot-to-warm")
     site.move("views", "compress", at="2025-06-15T00:00Z")
-    site.both("""DELETE FROM pages WHERE id = 1; DELETE FROM views WHERE n IN (5, 995);
+    site.both(f"""{REPLACING} DELETE FROM pages WHERE id = 1; DELETE FROM views WHERE n IN (5, 995);
                  ALTER TABLE views ADD CHECK (n NOT IN (5, 995)); ALTER SEQUENCE views_id_seq RESTART""")
     [unit] = site.tiering("untier", "views", "--json").json["units"]
-    assert (unit["removed"], unit["withheld"]) == (row_count // 10, 2)
+    assert unit["withheld"] == row_count // 10 + 2
     site.assert_all_in_place("views")
     assert site.own("SELECT last_value FROM views_id_seq") == [(row_count,)]
     assert site.stage_tables() == []

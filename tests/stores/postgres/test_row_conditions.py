@@ -13,9 +13,6 @@ from tiering.lifecycle.stores.waiting_rows import WaitingRows
 from tiering.stores.postgres.connection import execute
 from tiering.stores.postgres.rows import links, sealed, transfer
 
-NEW_KEY = """ALTER TABLE app.orders DROP CONSTRAINT orders_other_id_fkey,
-             ADD FOREIGN KEY (other_id) REFERENCES app.shops ON DELETE CASCADE"""
-
 
 def members(connection):
     return list(transfer.read_members(connection, ORDERS, SEALED_ORDERS))
@@ -82,9 +79,9 @@ def test_a_row_without_a_key_returns_beside_an_equal_one(orders):
 @pytest.mark.parametrize("obstacle", [
     "INSERT INTO app.orders VALUES (1, '2025-01-01')",
     "INSERT INTO app.orders VALUES (3); INSERT INTO app.lines VALUES (10, 3)",
-    """CREATE FUNCTION app.skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-       CREATE TRIGGER skip BEFORE INSERT ON app.lines FOR EACH ROW EXECUTE FUNCTION app.skip()""",
-], ids=["reused key", "reused key of a child", "trigger of a child"])  # fmt: skip
+    f"""CREATE TABLE app.shops (id int PRIMARY KEY); UPDATE {SEALED_ORDERS} SET other_id = 1 WHERE id = 1;
+        ALTER TABLE app.orders ADD FOREIGN KEY (other_id) REFERENCES app.shops ON DELETE CASCADE""",
+], ids=["reused key", "reused key of a child", "deleted referenced row"])  # fmt: skip
 def test_rows_that_cannot_return_stay_sealed(orders, obstacle):
     orders.call(move_out)
     orders.run(obstacle)
@@ -126,23 +123,9 @@ def test_a_correction_does_not_separate_a_row_from_its_children(orders):
         orders.call(lambda connection: waiting(connection).correct(ORDERS, SQL("id = 3"), SQL("id = 1")))
 
 
-@pytest.mark.parametrize(("change", "tiered_tables", "kept_ids"), [
-    pytest.param("", [], [2], id="deleted"),
-    pytest.param("", ["app.shops"], [1, 2], id="in another tier"),
-    pytest.param(f"{NEW_KEY} ON UPDATE CASCADE", [], [1, 2], id="perhaps renumbered"),
-    pytest.param(f"{NEW_KEY} NOT VALID", [], [1, 2], id="perhaps never there"),
-    pytest.param("INSERT INTO app.orders VALUES (1)", [], [1, 2], id="superseded"),
-    pytest.param("DELETE FROM app.shops", [], [1, 2], id="emptied table"),
-    pytest.param("ALTER TABLE app.lines DROP CONSTRAINT lines_order_id_fkey, "
-                 "ADD FOREIGN KEY (order_id) REFERENCES app.orders", [], [1, 2], id="lasting child"),
-])  # fmt: skip
-def test_a_cascade_reaches_a_returning_row_only_if_it_is_certain(orders, change, tiered_tables, kept_ids):
-    orders.run("""
-        CREATE TABLE app.shops (id int PRIMARY KEY);
-        INSERT INTO app.shops VALUES (1), (2);
-        ALTER TABLE app.orders ADD FOREIGN KEY (other_id) REFERENCES app.shops ON DELETE CASCADE;
-        UPDATE app.orders SET other_id = 1 WHERE id = 1""")
+def test_an_insert_trigger_does_not_skip_a_returning_child(orders):
     orders.call(move_out)
-    orders.run(f"DELETE FROM app.shops WHERE id = 1; {change}")
-    orders.call(lambda connection: waiting(connection).apply_delete_actions(ORDERS, tiered_tables))
-    assert ids_in(orders, SEALED_ORDERS) == kept_ids
+    orders.run("""CREATE FUNCTION app.skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+                  CREATE TRIGGER skip BEFORE INSERT ON app.lines FOR EACH ROW EXECUTE FUNCTION app.skip()""")
+    orders.call(move_back)
+    assert ids_in(orders, "app.lines") == [10, 20]

@@ -46,7 +46,7 @@ telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 20y}
 schedules: {hot-to-warm/telemetry: off, warm-to-cold/telemetry: off, expire/telemetry: off, sweep/all: off,
   compact/all: off, backup/postgresql-full: off, backup-retention/all: off, log-gaps/all: off, dr-drill/tier-1: off}
 datasets:
-  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d, schema: readings.sql}
+  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d, late: replace, schema: readings.sql}
 backup_strategy:
   postgresql: {full: daily 02:00 UTC, log: continuous, retention: {full: 30d, log: 7d}}
 disaster_recovery:

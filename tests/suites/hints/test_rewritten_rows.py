@@ -7,6 +7,7 @@ import pytest
 
 from tests.suites.hints.following import CHILD, CHILD_ENTRY, follow, printed_options, refusal_of
 from tests.support.setups.installation import NOW
+from tests.support.setups.shop import REPLACING
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +24,7 @@ def rewrite(create):
 
     def write_again(time=NEW_TIME, change=""):
         site = create(WITH_CHILD, change=f"{CHILD}; UPDATE t SET at = '{OLD_TIME}' WHERE id = 5; {change}").tier()
-        site.own(f"INSERT INTO t VALUES (5, '{time}', 500, 'u2')")
+        site.own(f"{REPLACING} INSERT INTO t VALUES (5, '{time}', 500, 'u2')")
         site.twin("UPDATE t SET v = 500 WHERE id = 5")
         return site
 
@@ -106,9 +107,9 @@ def test_a_key_of_several_columns_is_compared_whole(create):
                 CREATE TABLE child (id int PRIMARY KEY, owner text, t_id int, FOREIGN KEY (owner, t_id) REFERENCES t);
                 INSERT INTO child SELECT id, owner, id FROM t"""
     site = create(key, WITH_CHILD, key="PRIMARY KEY (owner, id)", change=child).tier()
-    site.own(f"INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 4")
+    site.own(f"{REPLACING} INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 4")
     site.ok("delete", "t", "--where", "v IN (4, 5)", "--dry-run")
-    site.own(f"INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 5")
+    site.own(f"{REPLACING} INSERT INTO t SELECT 5, '{NEW_TIME}', 0, owner FROM twin.t WHERE id = 5")
     assert "--with-children" in refusal_of(site, "delete", "t", "--where", "v IN (4, 5)")
     site.assert_same_answer("child")
 
@@ -126,7 +127,7 @@ def test_a_child_that_was_written_again_under_another_parent_keeps_its_own_child
     leaf = """CREATE TABLE leaf (id int PRIMARY KEY, child_id int REFERENCES child ON DELETE CASCADE);
               INSERT INTO leaf SELECT id, id FROM child"""
     site = create(WITH_CHILD, entry, change=CHILD + leaf).tier()
-    site.own("INSERT INTO child VALUES (105, 25, 'again')")
+    site.own(f"{REPLACING} INSERT INTO child VALUES (105, 25, 'again')")
     assert "leaf" in refusal_of(site, "delete", "t", "--where", "id = 5")
     site.assert_same_answer("t", "leaf")
 
@@ -154,15 +155,16 @@ def test_the_children_of_another_row_with_the_same_key_are_dropped_first(rewrite
     site.assert_all_in_place("t", "child")
 
 
-def test_a_cascade_during_untier_spares_the_children_of_a_row_that_survives(create):
+def test_dropping_withheld_orphans_spares_the_children_of_a_row_that_survives(create):
     people = """CREATE TABLE people (name text PRIMARY KEY); INSERT INTO people SELECT DISTINCT owner FROM t;
                 ALTER TABLE t ADD FOREIGN KEY (owner) REFERENCES people ON DELETE CASCADE;
                 INSERT INTO people VALUES ('gone'); UPDATE t SET owner = 'gone' WHERE id IN (4, 5)"""
     site = create(WITH_CHILD, change=CHILD + people).tier()
-    site.own(f"INSERT INTO t VALUES (5, '{NEW_TIME}', 500, 'u2')")
+    site.own(f"{REPLACING} INSERT INTO t VALUES (5, '{NEW_TIME}', 500, 'u2')")
     site.twin("UPDATE t SET v = 500, owner = 'u2' WHERE id = 5")
-    site.both("DELETE FROM people WHERE name = 'gone'")
+    site.both(f"{REPLACING} DELETE FROM people WHERE name = 'gone'")
     refusal_of(site, "untier", "t")
+    site.ok("withheld", "t", "--where", "id = 4", "--drop")
     site.assert_same_answer("child")
     follow_update(site, refusal_of(site, "withheld", "t", "--where", "true", "--drop"))
     site.ok("untier", "t")

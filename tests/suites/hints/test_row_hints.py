@@ -18,7 +18,7 @@ from tests.suites.hints.following import (
 )
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
-from tests.support.setups.shop import write_suite
+from tests.support.setups.shop import REPLACING, write_suite
 from tiering import errors
 from tiering.access import open_sync_access
 from tiering.context import open_current_stores
@@ -139,7 +139,8 @@ def test_a_value_that_cannot_return_is_corrected_and_released(create):
 
 @pytest.mark.parametrize("keeps_all", [True, False], ids=["append-only", "corrected"])
 def test_rows_that_share_a_key_are_corrected_or_all_kept(create, keeps_all):
-    site = create(key="CHECK (true)", change="INSERT INTO t SELECT id, at, -1, owner FROM t WHERE id = 5")
+    acknowledged = ("unit: 1mo", "unit: 1mo, acknowledge: [unindexed_key]")
+    site = create(acknowledged, key="CHECK (true)", change="INSERT INTO t SELECT id, at, -1, owner FROM t WHERE id = 5")
     site.run("t")
     site.ok("release", "t", "--force", "--reason", "they are real")
     release, untier, install, resume = printed_commands(site.run("t").err)
@@ -160,7 +161,7 @@ def test_rows_that_share_a_key_are_corrected_or_all_kept(create, keeps_all):
 def test_a_repeated_unique_value_is_deleted_once_or_kept_twice(create, answer):
     site = create(change="CREATE UNIQUE INDEX natural_key ON t (v)").tier()
     site.twin("DROP INDEX natural_key")
-    site.both("INSERT INTO t VALUES (55, '2025-01-20Z', 5, 'again')")
+    site.both(f"{REPLACING} INSERT INTO t VALUES (55, '2025-01-20Z', 5, 'again')")
     hint = site.run("t", "merge").err
     if answer == "release":
         follow(site, hint, "release", "--force", TEXT="both are real")
@@ -245,7 +246,7 @@ def test_a_dataset_leaves_the_policy_with_every_row_in_its_table(create):
 
 
 def test_a_late_row_is_deleted_with_the_row_that_it_replaces(create):
-    site = create(("key: [id]", "key: [id, at]"), **PARTITIONED).tier()
+    site = create(("key: [id]", "key: [id, at], late: replace"), **PARTITIONED).tier()
     site.own("INSERT INTO t VALUES (5, '2025-01-01 05:00Z', 500, 'corrected')")
     follow(site, sql_hint(site, "DELETE FROM t WHERE id = 5"), "delete", DATASET="t", CONDITION="id = 5")
     site.twin("DELETE FROM t WHERE id = 5")
@@ -271,7 +272,7 @@ def test_a_late_row_gets_a_new_key_only_if_no_cold_row_has_it(create, new_time):
 
 
 def test_rows_that_must_not_replace_cold_rows_are_loaded_from_a_file(create, tmp_path):
-    site = create(("key: [id]", "key: [id, at]"), **PARTITIONED).tier()
+    site = create(("key: [id]", "key: [id, at], guard_constraints: false"), **PARTITIONED).tier()
     insert = "INSERT INTO t VALUES (5, '2025-01-01 05:00Z', 500, 'x'), (55, '2025-01-20Z', 55, 'y')"
     insert += " ON CONFLICT DO NOTHING"
     (tmp_path / "rows.csv").write_text("id,at,v,owner\n5,2025-01-01T05:00Z,500,x\n55,2025-01-20T00:00Z,55,y\n")

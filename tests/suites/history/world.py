@@ -38,7 +38,7 @@ user_data:
 sweep: {{undo_window: 1d, grace: 0h, restore_window: {RESTORE_WINDOW_DAYS}d}}
 regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}
 datasets:
-  {TABLE}: {{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person}}
+  {TABLE}: {{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, late: replace}}
   {DOCUMENTS}:
     class: user_data
     hot: mongodb

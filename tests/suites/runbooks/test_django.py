@@ -14,7 +14,7 @@ from tests.support.setups.installation import NOW, Installation
 pytestmark = pytest.mark.slow
 
 PAGE = "../optional/django"
-MODELS = code_block(PAGE, "Set it up", "python") + code_block(PAGE, "Protect moved rows", "python")
+MODELS = code_block(PAGE, "Set it up", "python")
 READ = code_block(PAGE, "Read", "python")
 WRITE = code_block(PAGE, "Write", "python")
 PLAIN_SETTINGS = """
@@ -34,12 +34,26 @@ Order.objects.bulk_create(
 """Orders 1 to 20 become cold, 21 to 30 warm, and the rest stay hot."""
 EVERY_ROW = "print(list(orders.order_by('pk', 'created_at').values_list().iterator()))"
 DELETE_CUSTOMER = """
-from django.db.models import ProtectedError
+from django.db import IntegrityError
 from shop.models import Customer
 try:
     Customer.objects.get(name="Ada").delete()
-except ProtectedError:
+except IntegrityError:
     print("protected")
+"""
+RENAMING = """
+from pathlib import Path
+from django.db import migrations, models
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", next(Path(__file__).parent.glob("0002*.py")).stem)]
+    operations = [
+        migrations.RenameField("order", "code", "token"),
+        migrations.RenameField("order", "customer", "buyer"),
+        migrations.RenameField("order", "buyer", "customer"),
+        migrations.AlterField("order", "token", models.UUIDField(null=True)),
+        migrations.RenameField("order", "token", "code"),
+    ]
 """
 ATTEMPT = """
 from django.db import DatabaseError, transaction
@@ -68,6 +82,11 @@ class Project(Installation):
     def attempt(self, *statements):
         """Evaluate each statement after the page's reads, and return its value or its SQLSTATE."""
         return re.findall("(?m)^result: (.*)", self.run(READ + ATTEMPT.format(statements=statements)))
+
+    def add_key(self, key):
+        policy = self.directory / "deployments/policies.yaml"
+        policy.write_text(policy.read_text().replace("key: [id]", f"key: [id], {key}"))
+        self.ok("install", "--at", NOW)
 
     def write_code(self):
         login = parse_dsn(self.setting("hot_pg_url"))
@@ -107,6 +126,8 @@ def test_django_reads_and_saves_rows_of_every_tier_as_in_a_plain_table(project):
     assert project.attempt("Order.objects.count()", "orders.count()") == ["10", "40"]
     project.assert_same(READ + EVERY_ROW)
 
+    assert project.attempt("order.save(using='default')") == ["23505"]
+    project.add_key("late: replace")
     saves = [READ.replace("pk=7", f"pk={key}") + WRITE for key in (7, 27, 37)]
     project.assert_same("".join(saves) + EVERY_ROW)
     assert project.attempt("orders.filter(total=25).count()") == ["3"]
@@ -127,10 +148,38 @@ def test_the_limits_that_the_page_names(project):
         "Order.objects.filter(pk=7).update(total=1)",
         "Order.objects.filter(pk=7).delete()[0]",
     ) == ["DatabaseError", "0", "0"]
+    project.add_key("late: replace")
     project.run(READ + WRITE)
     assert project.attempt("Order.objects.filter(pk=7).delete()[0]") == ["1"]
     project.assert_same(READ + EVERY_ROW)
 
     models = project.directory / "shop/models.py"
     models.write_text(models.read_text().replace("default=timezone.now", "auto_now_add=True"))
-    assert project.attempt("order.save(using='default')", "orders.filter(pk=7).count()") == ["None", "2"]
+    assert project.attempt("order.save(using='default')", "orders.filter(pk=7).count()") == ["23505", "1"]
+
+
+def test_migrations_pass_and_an_account_is_deleted_as_the_error_says(project):
+    models = project.directory / "shop/models.py"
+    text = models.read_text().replace("models.PROTECT", "models.CASCADE")
+    models.write_text(
+        text.replace(
+            "class Order(models.Model):",
+            "class Order(models.Model):\n    code = models.UUIDField(null=True, unique=True)",
+        )
+    )
+    project.django("makemigrations shop", "settings")
+    (project.directory / "shop/migrations/0003_rename.py").write_text(RENAMING)
+    for name in ("settings", "plain_settings"):
+        project.django("migrate shop 0002", name)
+    project.ok("install", "--at", NOW)
+    for name in ("settings", "plain_settings"):
+        project.django("migrate", name)
+    project.ok("install", "--at", NOW)
+
+    refusal = project.run(
+        DELETE_CUSTOMER.replace("except IntegrityError:", "except IntegrityError as error:\n    print(error)")
+    )
+    project.add_key(re.search("add `(cascade: .*?)`", refusal)[1])
+    project.assert_same(DELETE_CUSTOMER)
+    project.ok("run", "--dataset", "orders", "--at", NOW)
+    project.assert_same(READ.replace("pk=7", "pk=8") + EVERY_ROW)

@@ -38,9 +38,10 @@ POLICY = """\
 shop: {{hot_to_warm: {warm}h, warm_to_cold: {cold}h, retention: {retention}h}}
 sweep: {{undo_window: 0h, grace: 1h, restore_window: 0h}}
 datasets:
-  orders: {{class: shop, table: public.orders, time_column: created_at, key: [id], unit: 1h}}
+  orders: {{class: shop, table: public.orders, time_column: created_at, key: [id], unit: 1h, late: replace}}
   order_items: {{parent: orders, table: public.order_items, key: [id]}}
-  readings: {{class: shop, table: public.readings, time_column: created_at, key: [id, created_at], unit: 1h}}
+  readings: {{class: shop, table: public.readings, time_column: created_at, key: [id, created_at], unit: 1h,
+             late: replace}}
   clicks: {{class: shop, collection: clicks, late: replace, time_column: created_at, key: [_id], unit: 1h,
     fields: {{id: long, amount: long}}}}
 backup_strategy:

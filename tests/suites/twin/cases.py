@@ -60,10 +60,15 @@ def _needs_older_row(attempt):
     return attempt.way in ("do nothing", "upsert by expression")
 
 
+def _upserts_moved_row(attempt):
+    is_upsert = attempt.way in ("upsert", "upsert by expression", "real_time")
+    return is_upsert and attempt.setup.late == "refuse" and attempt.has_moved and attempt.has_keys
+
+
 CASES = {
     "duplicate-key": Case(
-        "UniqueViolationError|SchemaMismatch: .*conflicts with",
-        lambda a: a.is_duplicate,
+        "UniqueViolationError|SchemaMismatch: .*conflicts with|PermanentError: .*same key .* has been moved",
+        lambda a: a.is_duplicate or _upserts_moved_row(a),
     ),
     "late-unreadable": Case(
         "ObjectNotInPrerequisiteStateError: .*(depends on whether|does not set).* PostgreSQL cannot look for a row",

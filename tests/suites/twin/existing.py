@@ -6,13 +6,14 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from zoneinfo import ZoneInfo
 
+import asyncpg
+
 from tests.suites.history.model import require
 from tests.suites.history.world import time_of
 from tests.suites.twin import table_reads
 from tests.suites.twin.compare import require_same
-from tests.suites.twin.migrations import REMEDY, follow_remedy
 from tests.suites.twin.operations import DAYS, MARKETS, OLD_DAYS, SLOTS, Delete, Migrate
-from tests.suites.twin.pair import Failed, place_of
+from tests.suites.twin.pair import place_of
 from tests.suites.twin.queries import compare_all_rows
 from tests.suites.twin.schemas import PARTITION_SETTINGS, compare_dumps, to_plain
 from tests.suites.twin.tables import TWIN, Tables, _has_key
@@ -216,22 +217,21 @@ class ExistingTables(Tables):
         condition = f"market = '{market}'"
         if not action:
             return False
-        if action != "SET NULL":  # deleting a late row is refused, or withdraws only the correction
-            self.move("merge", OLD_DAYS[-1])
+        self.move("merge", OLD_DAYS[-1])  # deleting a late row is refused, or withdraws only the correction
+        delete = f"DELETE FROM markets WHERE name = '{market}'"
         if action == "NO ACTION":  # the application cascades, as Django does
-            self.world.execute(f"DELETE FROM {self.hot} WHERE {condition}; DELETE FROM {TWIN} WHERE {condition}")
-        self.world.execute("DELETE FROM markets WHERE name = $1", market)
-        if action == "SET NULL":  # in so many of the rows, it can look like a backfill
-            warning = self.world.tiering("install", "--at", time_of(0)).err
-            if REMEDY.search(warning):
-                follow_remedy(self, warning, {})
+            delete = f"DELETE FROM {self.hot} WHERE {condition}; DELETE FROM {TWIN} WHERE {condition}; {delete}"
+        moved = f"SELECT symbol, ts, n FROM {TWIN} WHERE {condition} EXCEPT SELECT symbol, ts, n FROM {self.hot}"
+        has_moved_rows = bool(self.world.fetch(moved))
         try:
+            self.world.execute(delete)
+        except asyncpg.ForeignKeyViolationError as refusal:
+            require(has_moved_rows, "a delete is refused, although no moved row refers to it", str(refusal))
+            self.counts["noticed: referenced row"] += 1
             self.run_untier()
-        except Failed as refusal:
-            if action != "NO ACTION" or f"tiering withheld {self.name}" not in str(refusal):
-                raise
-            self.command("withheld", self.name, "--where", condition, "--drop")
-            self.counts["noticed: withheld rows"] += 1
+            self.world.execute(delete)
+        else:
+            require(not has_moved_rows, "a row is deleted, although moved rows refer to it", market)
         self.untierall()
         self.world.execute("INSERT INTO markets VALUES ($1)", market)
         self.world.clear_cache()

@@ -177,7 +177,7 @@ class Reimport:
 
 @dataclass(frozen=True)
 class DeleteReferenced:
-    """Delete a row that an owner's table refers to, and untier, which applies the foreign key's action."""
+    """Delete a row that an owner's table refers to. If moved rows do, that fails until they are back."""
 
     market: str
 

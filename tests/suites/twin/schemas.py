@@ -29,7 +29,7 @@ def compare_dumps(world):
     options = ["--schema-only", "--encoding=UTF8", '--table=*"Shop".*', '--table=public.*" Rest"']
     dump = subprocess.check_output([world.cluster.bin / "pg_dump", *options, world.site.setting("hot_pg_url")])
     statements = [text.strip() for text in re.sub(r"(?m)^(--|\\).*", "", dump.decode()).split(";\n")]
-    our_trigger = re.compile(r'TRIGGER .*"The Rest".* FUNCTION "?tiering"?\.|^COMMENT ON TRIGGER|refuse_truncate', re.S)
+    our_trigger = re.compile(r'TRIGGER .*"The Rest".* FUNCTION "?tiering"?\.|^COMMENT ON TRIGGER|zz_tiering_', re.S)
     ours = [to_plain(text) for text in statements if to_plain(text) != text and not our_trigger.search(text)]
     plain = [text for text in statements if '"Plain ' in text]
     assert plain

@@ -26,7 +26,7 @@ POLICY = """
 shop: {hot_to_warm: 3mo, warm_to_cold: 6mo, retention: 10y}
 sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  t: {class: shop, table: Shop.t, time_column: at, key: [id, at], unit: 1mo, subject: person}
+  t: {class: shop, table: Shop.t, time_column: at, key: [id, at], unit: 1mo, subject: person, late: replace}
 """
 
 

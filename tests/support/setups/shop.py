@@ -18,6 +18,8 @@ from tiering.query import QueryOptions
 from tiering.query.postgres.api import query
 
 DROP_GUARD = 'DROP INDEX tiering."that keeps moved values; see tiering enum-migration --help"'
+REPLACING = "SET LOCAL tiering.late = 'replace';"
+"""Put this before a write that is meant to replace a moved row, or to leave a duplicate or an orphan."""
 TABLES = """
 CREATE TABLE customers (id int PRIMARY KEY);
 CREATE TABLE orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, number text NOT NULL UNIQUE,
@@ -126,7 +128,7 @@ class OrdersInstallation(Installation):
         options = ["--schema-only", "--quote-all-identifiers", f'--schema="{schema}"', "--exclude-table=*.others"]
         text = subprocess.check_output([find_postgres_bin() / "pg_dump", *options, self.setting("hot_pg_url")])
         lines = text.decode().replace(f'"{schema}"', "s").splitlines()
-        return [line for line in lines if line and not line.startswith(("--", "\\")) and "refuse_truncate" not in line]
+        return [line for line in lines if line and not line.startswith(("--", "\\")) and "zz_tiering_" not in line]
 
     def assert_same_answer(self, *datasets, ask=None):
         """Compare `tiering query`, or another function, with the twins, in all of their columns."""

@@ -227,8 +227,11 @@ def run_moves(
     is_time_up: Callable[[], bool] | None,
 ) -> DueMovesResult:
     """Run the due moves of these kinds, with a progress bar."""
-    from tiering.lifecycle import run_due_moves
+    from tiering import corrections
+    from tiering.lifecycle import run_due_moves, select_cascading
 
+    for dataset in select_cascading(stores, [dataset.name for dataset in datasets]):
+        output.notes(corrections.apply_cascades(stores, dataset, now, actor()))
     expire_tenants = partial(tenants.run_expiry, stores, now)
     return run_due_moves(
         stores,

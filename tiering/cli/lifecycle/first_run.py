@@ -109,6 +109,8 @@ def find_new_datasets(stores: Stores, datasets: Sequence[Dataset]) -> list[Datas
 
 def describe_installation(stores: Stores, new_datasets: Sequence[Dataset], lake: Path | None) -> list[str]:
     """Say what the first run will create."""
+    from tiering.stores.postgres.moved_keys.constraints import describe_refused_deletes
+
     texts = []
     if new_datasets:
         texts.append("Tiering will create its own tables in your database, in separate schemas.")
@@ -118,6 +120,9 @@ def describe_installation(stores: Stores, new_datasets: Sequence[Dataset], lake:
                 f"A validator on {dataset.hot_collection} will refuse inserts and upserts with the time or the "
                 "ObjectId of moved documents. If your application inserts old documents, first set `late: accept`."
             )
+    with stores.hot.transaction("inspect", "the foreign keys", read_only=True) as connection:
+        for dataset in (dataset for dataset in new_datasets if dataset.is_tiered_table):
+            texts += describe_refused_deletes(connection, dataset)
     if lake:
         texts.append(
             f"No bucket is set, so the moved rows go to the directory {lake}, which will hold their ONLY COPY."

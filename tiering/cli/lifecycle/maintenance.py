@@ -39,6 +39,10 @@ def install(
             help="Allow this logical replication publication to include Tiering's own tables.",
         ),
     ] = None,
+    rebuilds_keys: Annotated[
+        bool,
+        typer.Option("--rebuild-keys", help="Read all moved rows again to rebuild the index of their keys."),
+    ] = False,
     as_json: Json = False,
     at: At = None,
 ) -> None:
@@ -74,6 +78,7 @@ def install(
             data_class=data_class,
             enables_lock=enables_lock,
             allowed_publications=allowed_publications or (),
+            rebuilds_keys=rebuilds_keys,
         )
     warn_of_missing_key(load_settings(), output.note)
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(astuple, installed))

@@ -32,7 +32,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
 from tiering.stores.postgres.late_guard import bypass_guard
-from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
+from tiering.stores.postgres.owner_triggers import INSERT, without_triggers
 from tiering.stores.postgres.rows import links, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import hot_relation, join_ancestors
@@ -355,7 +355,7 @@ class UnitRows:
 
         A row is skipped if its key is already in the hot table, or in the temporary table of `create_keys_table`.
         `sources` maps each column to its name in `trash`, and `defaults` has the values for columns that were added
-        since. Triggers that could change the rows do not fire.
+        since. No INSERT trigger fires.
 
         Raises:
             PermanentError: A row violates a unique or exclusion constraint because of a row with another key.
@@ -383,11 +383,12 @@ class UnitRows:
                 self.connection, absent_rows, self.dataset, {name: name for name in sources}, defaults
             )
         with ExitStack() as stack:
+            stack.enter_context(without_triggers(self.connection, partitions.hot_parent(self.dataset), INSERT))
             for part in partitions.list_partitions(self.connection, self.dataset, partitions.hot_parent(self.dataset)):
                 if not (part.is_bounded and part.begin and part.end) or (
                     part.begin < self.unit.end and self.unit.begin < part.end
                 ):
-                    stack.enter_context(without_triggers(self.connection, part.name, BEFORE_INSERT_ROW))
+                    stack.enter_context(without_triggers(self.connection, part.name, INSERT))
             stack.enter_context(database_times(self.connection))
             count = self._run(
                 """INSERT INTO {hot} ({filled}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {absent}

@@ -26,11 +26,11 @@ from tiering.model import Column, Dataset, Kind
 from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.query.plan import BadQuery
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES, TREE
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, owner_settings
 from tiering.stores.postgres.hypertables.compressed_writes import has_compressed_chunks
 from tiering.stores.postgres.matching import mentions_name
 from tiering.stores.postgres.partitions import quote_name, regclass
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 from tiering.stores.postgres.rows.constraints import outgoing_keys
 from tiering.stores.postgres.time_settings import database_times, use_times
 

@@ -26,7 +26,7 @@ from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier, owner_settings
 from tiering.stores.postgres.copy import stream_table
 from tiering.stores.postgres.fingerprint import fingerprint
-from tiering.stores.postgres.late_rows import without_triggers
+from tiering.stores.postgres.owner_triggers import without_triggers
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.time_settings import database_times, use_times
 

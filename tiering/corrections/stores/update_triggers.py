@@ -23,9 +23,9 @@ from tiering.model.repair import ALL_TRIGGERS
 from tiering.model.triggers import find_stamped_column
 from tiering.policy.inventory import SKIP_TRIGGER
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.catalog_sql import TREE
 from tiering.stores.postgres.connection import execute, execute_format, fetch
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
-from tiering.stores.postgres.rows.catalog import TREE
 
 # The bits of tgtype are 1 for FOR EACH ROW, 2 for BEFORE and 16 for UPDATE. PostgreSQL 14 calls an inherited trigger
 # internal. The source is selected only if the trigger fires before the update of every row of the table.

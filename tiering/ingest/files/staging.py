@@ -32,7 +32,7 @@ from tiering.stores.postgres.connection import (
     owner_settings,
 )
 from tiering.stores.postgres.hypertables.compressed_writes import prepare_write
-from tiering.stores.postgres.late_guard import Bounds, bypass_guard, multirange
+from tiering.stores.postgres.late_guard import Bounds, bypass_guard, check_keys_anyway, multirange
 from tiering.stores.postgres.time_settings import database_times
 from tiering.stores.postgres.times import as_timestamptz
 
@@ -333,6 +333,7 @@ def _write_rows(
     }
     different = "pg_temp.loaded l JOIN pg_temp.met m ON m.line = l.{line} AND m.differs"
     bypass_guard(connection)
+    check_keys_anyway(connection, replaces=False)
     insert = """INSERT INTO {hot} ({columns}) SELECT {columns} FROM pg_temp.loaded l
                 WHERE NOT EXISTS (SELECT FROM pg_temp.met m WHERE m.line = l.{line})"""
     _write_hot_table(connection, sql.SQL(insert).format(**parts))
@@ -343,6 +344,7 @@ def _write_rows(
         for segments in prepare_write(connection, partitions.hot_parent(dataset), "h", is_replaced, dataset.key):
             _write_hot_table(connection, update.format(source=source, segments=segments, **parts))
     if is_replacing and has_stored:
+        check_keys_anyway(connection, replaces=True)
         insert = "INSERT INTO {hot} ({all}) OVERRIDING SYSTEM VALUE SELECT {merged} FROM "
         insert += different + " JOIN pg_temp.stored h ON {same} WHERE m.place = 'stored'"
         _write_hot_table(connection, sql.SQL(insert).format(**parts))

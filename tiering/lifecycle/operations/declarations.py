@@ -54,6 +54,8 @@ class After(Flag):
     """Invalidate the clients' cache, because query results have changed."""
     MARKS = auto()
     """Write a new marker to every database and bucket, so that a restore to a time before this change is detected."""
+    KEYS = auto()
+    """Bring the index of moved keys up to date. After a failure, the next run does that."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,7 +76,7 @@ class Declaration:
 _DESTROYS = Before.HOLDS | Before.DEFINITION
 _RESTORES = Before.RECONCILED | Before.DEFINITION | Before.NO_ERASURE
 _RETURNS = Before.RECONCILED | Before.OWN_DEFINITION
-_NEW_ANSWERS = After.CACHE | After.MARKS
+_NEW_ANSWERS = After.CACHE | After.MARKS | After.KEYS
 
 
 class Operation(Declaration, Enum):
@@ -98,12 +100,12 @@ class Operation(Declaration, Enum):
     DISCARD = "discard", Lock.DISCARD, _DESTROYS, _NEW_ANSWERS, "discard"
     RESOLVE = "resolve conflicts of", Lock.RESOLVE, _RETURNS, _NEW_ANSWERS, "resolve-conflict"
 
-    # An untier invalidates the cache only where a foreign key changes the returning rows.
+    # An untier changes no answer, and updates the index of moved keys after each time range.
     UNTIER = "untier", Lock.UNTIER, _RETURNS, After.MARKS, "untier"
     RESUME_TIERING = "resume tiering of", Lock.UNTIER, Before.OWN_DEFINITION, After.NOTHING, "resume-tiering"
     CHANGE_WITHHELD = "change withheld rows of", Lock.UNTIER, _RETURNS | Before.HOLDS, _NEW_ANSWERS, "correct-withheld"
 
-    UNDO_MOVE = "undo", None, _RESTORES, After.MARKS, "undo"
+    UNDO_MOVE = "undo", None, _RESTORES, After.MARKS | After.KEYS, "undo"
     UNDO_EXPIRY = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
     UNDO_DELETE = "undo", None, _RESTORES, _NEW_ANSWERS, "undo"
     UNDO_UPDATE = "undo", Lock.CONVERT, _DESTROYS | Before.NO_ERASURE, _NEW_ANSWERS, "undo"
@@ -114,7 +116,7 @@ class Operation(Declaration, Enum):
     # A reconciliation passes these checks while the stores diverge, and reapplies the holds first.
     REAPPLY_ERASURES = "reapply erasures to", Lock.ERASE, Before.HOLDS, After.NOTHING, "erase"
     # It must own every store, also for a dry run. The cache and the marks precede its last commit.
-    RECONCILE = "reconcile", Lock.RECONCILE, Before.NOTHING, After.NOTHING, "reconcile"
+    RECONCILE = "reconcile", Lock.RECONCILE, Before.NOTHING, After.KEYS, "reconcile"
 
     # Each batch of an adoption invalidates its own keys.
     ADOPT = "adopt into", Lock.ADOPT, Before.NOTHING, After.NOTHING

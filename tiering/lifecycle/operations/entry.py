@@ -15,6 +15,7 @@ from tiering.lifecycle.cache import invalidate_cache, invalidate_if_killed
 from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.key_upkeep import follow_moved_rows
 from tiering.lifecycle.lake.registrations import follow_lake
 from tiering.lifecycle.operations.declarations import After, Before, Operation
 from tiering.lifecycle.plan.marks import LAKE
@@ -87,6 +88,9 @@ def begin_operation(
             raise
         _follow_up(stores, operation, running, needs)
         cancel_invalidation()
+    if running.has_written and After.KEYS in operation.after:
+        root_names = {dataset.root.name for dataset in datasets or stores.policies.datasets}
+        follow_moved_rows(stores, [dataset for dataset in stores.policies.datasets if dataset.root.name in root_names])
 
 
 def _require_stores(stores: Stores, operation: Operation, actor: str, needs: frozenset[str]) -> None:

@@ -45,6 +45,8 @@ class FindingCode(StrEnum):
     MISSING_METADATA = "missing_metadata"
     REUSED_KEY = "reused_key"
     UNCHECKED_INDEX = "unchecked_index"
+    OUTDATED_KEYS = "outdated_keys"
+    MISSING_KEYS = "missing_keys"
     EDITED_DEFINITION = "edited_definition"
     UNKNOWN_DATASET = "unknown_dataset"
     STUBS_DIFFER = "stubs_differ"
@@ -59,6 +61,7 @@ NOTE_CODES = frozenset(
         FindingCode.RESTORED_CHAIN,
         FindingCode.UNKNOWN_TRASH,
         FindingCode.UNCHECKED_INDEX,
+        FindingCode.OUTDATED_KEYS,
     }
 )
 """The findings of `tiering fsck` that are only informational, such as harmless leftovers of a crash or a restore."""
@@ -123,6 +126,8 @@ FSCK_REMEDIES: dict[FindingCode, str] = {
         "again, compare its rows with your current data. Drop the copy only if you need none of its rows."
     ),
     FindingCode.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
+    FindingCode.OUTDATED_KEYS: "The next run indexes those keys. To do that now, run `tiering install`.",
+    FindingCode.MISSING_KEYS: "Run `tiering install --rebuild-keys`, which reads the keys of all moved rows again.",
     FindingCode.REUSED_KEY: (
         "Both rows are kept. If they are the same row with different times, give the newer one the older one's exact "
         "time: `UPDATE TABLE SET TIME_COLUMN = 'OLD_TIME' WHERE CONDITION`. It then replaces the older row, and keeps "

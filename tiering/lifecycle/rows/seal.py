@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.key_recording import merge_keys, read_recorder
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.moves import passes_warm_tier
 from tiering.lifecycle.planning.row_survey import movable_rows_condition
@@ -26,7 +28,7 @@ from tiering.model.text import plural
 from tiering.stores.ledger.move_details import DirectExportDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.takeover import mark_undone
-from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres import owner_partitions, partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, links, sealed, transfer
 from tiering.stores.postgres.rows.move_when import condition_settings
@@ -45,6 +47,9 @@ UNINDEXED_ROWS_MAX = 5_000_000
 
 Building the index afterwards could not be throttled.
 """
+
+BATCHES_PER_MERGE = 32
+"""Each batch adds a run to the index of moved keys, and the application's inserts may have to probe every run."""
 
 PASSES = 3
 """The maximum number of passes over a time range, to pick up rows that were locked or updated when their batch ran."""
@@ -67,6 +72,8 @@ def seal_rows(
         # The check follows `open_batches`, whose schema signature fails a batch if the table is altered afterwards.
         with batches.transaction() as connection:
             require_batches_movable(connection, context.dataset)
+            if not context.dataset.parent:  # a child's keys were recorded when its rows left with their parents
+                batches.members = tuple(_with_recorder(context, connection, member) for member in batches.members)
         is_complete, linked_rows = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
             is_empty = sealed.drop_if_empty(connection, context.dataset, table)
@@ -100,6 +107,14 @@ def seal_rows(
         mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
         context.audit(connection, "cancel", transition=context.record.transition, reason="no rows were left")
     return context.stores.ledger.read_move(context.record.move_id)
+
+
+def _with_recorder(
+    context: MoveContext, connection: Connection, member: transfer.TransferTable
+) -> transfer.TransferTable:
+    recorder = read_recorder(context.stores, connection, member.dataset, context.unit)
+    has_xmin = not (recorder and owner_partitions.is_hypertable(connection, member.table))
+    return replace(member, recorder=recorder, has_xmin=has_xmin)
 
 
 def _count_waiting_children(context: MoveContext, connection: Connection) -> dict[str, int]:
@@ -198,7 +213,10 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
             conditions = _time_conditions(context, batches, is_heap)
         else:
             conditions = _position_conditions(batches, movable_rows)
-        for condition in conditions:
+        for number, condition in enumerate(conditions, 1):
+            if number % BATCHES_PER_MERGE == 0:
+                for member in (member for member in batches.members if member.recorder):
+                    merge_keys(context.stores, member.dataset.name)
             if not _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces):
                 is_complete = False
         with batches.transaction() as connection, condition_settings(connection, dataset):

@@ -14,6 +14,7 @@ from multiprocessing.pool import ThreadPool
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.key_upkeep import follow_moved_rows
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveGroup, group_moves
@@ -87,6 +88,7 @@ def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: 
     # A move whose lease is held was not interrupted: another run has committed it, and is removing its source.
     with suppress(errors.LeaseHeld):
         lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    follow_moved_rows(stores, [dataset])
 
 
 def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:

@@ -1,13 +1,15 @@
-"""Keep the guards up to date that stop `TRUNCATE` and `DROP TYPE … CASCADE` from splitting or destroying moved rows."""
+"""Keep the guards up to date that protect moved rows from duplicates, deletes, `TRUNCATE` and `DROP TYPE … CASCADE`."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Dataset
+from tiering.model import Column, Dataset
 from tiering.model.migration import MigrationState
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.ledger.columns import tagged_columns
@@ -16,6 +18,9 @@ from tiering.stores.ledger.table_evidence import list_stored_tiers
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, truncate_guard, type_guard
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
+from tiering.stores.postgres.moved_keys.constraints import list_constraints
+from tiering.stores.postgres.moved_keys.index import has_guards
+from tiering.stores.postgres.moved_keys.triggers import install_guards
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +33,20 @@ def guard_column_types(connection: Connection, dataset: Dataset, state: Migratio
         names = tagged_columns(connection, table)
         discarded_names |= {name for field_id, name in names.items() if field_id in state.discarded}
     type_guard.guard_types(connection, dataset.name, tables, discarded_names)
+
+
+def guard_constraints(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
+    """Give a table's unique indexes and foreign keys the triggers with which they also cover the moved rows.
+
+    A new guard knows only the rows that move from now on, until `follow_moved_rows` has indexed the others.
+    """
+    if not stores.is_one_database:  # the trigger could not keep reads from returning the rows
+        dataset = replace(dataset, cascade=())
+    with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        constraints = [constraint for constraint in list_constraints(connection, dataset) if constraint.can_guard]
+        if constraints or has_guards(connection, dataset.name):
+            take_advisory_lock(connection, Lock.INSTALL)
+            install_guards(connection, dataset, columns, constraints)
 
 
 def has_moved_rows(stores: Stores, dataset: Dataset) -> bool:

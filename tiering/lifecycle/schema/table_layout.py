@@ -37,6 +37,7 @@ from tiering.stores.postgres.connection import (
 from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
+from tiering.stores.postgres.moved_keys.constraints import find_guard_obstacles
 from tiering.stores.postgres.rows.catalog import moves_by_rows, read_primary_key, referencing_keys
 from tiering.stores.postgres.rows.links import drop_constraints_hint
 from tiering.stores.postgres.rows.move_when import find_condition_obstacles
@@ -100,6 +101,7 @@ class TableLayout:
         partitions.
         """
         obstacles = inventory.find_table_obstacles(connection, self.dataset, TablePart.PARENT)
+        obstacles += find_guard_obstacles(connection, self.dataset)
         return [*obstacles, *find_condition_obstacles(connection, self.dataset)]
 
     def find_batch_obstacles(self, connection: Connection) -> list[Obstacle]:
@@ -218,25 +220,23 @@ class OwnerPartitions(TableLayout):
 
 
 class OrdinaryRows(TableLayout):
-    """An existing table without time partitions that Tiering can detach. Rows are moved in batches, and it is never
-    altered.
-    """
+    """An existing table without time partitions that Tiering can detach. Rows are moved in batches."""
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
-        """Yield `time_problems`, and a problem if the `late` setting would need triggers on the table."""
+        """Yield `time_problems`, and a problem if the table cannot have the dataset's `late` setting."""
         yield from time_problems
-        if self.dataset.late != "replace":
-            cause = (
-                f"`late: {self.dataset.late}` needs triggers, and Tiering does not create triggers on "
-                f"{self.dataset.table}"
-            )
-            yield cause, "Remove `late` from the dataset in the policy file."
+        if self.dataset.late == "keep":
+            cause = f"`late: keep` needs a table that is partitioned by time, and {self.dataset.table} is not"
+            yield cause, "Remove `late` from the dataset in the policy file, and insert with ON CONFLICT DO NOTHING."
+        elif self.dataset.late == "refuse" and not self.dataset.guard_constraints:
+            cause = f"`late: refuse` needs the guards on {self.dataset.table}"
+            yield cause, "Remove either `late` or `guard_constraints` from the dataset in the policy file."
 
     def find_obstacles(self, connection: Connection) -> list[Obstacle]:
         """List the obstacles to moving rows in batches, which is how all rows of this table are moved."""
         if not partitions.relation_exists(connection, self.dataset.table):
             return []
-        return self.find_batch_obstacles(connection)
+        return [*self.find_batch_obstacles(connection), *find_guard_obstacles(connection, self.dataset)]
 
     def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
         """Return an empty list, because this table's partitions, if any, are not moved as a whole."""
@@ -247,7 +247,7 @@ class OrdinaryRows(TableLayout):
         return [*super().take_inventory(connection), *_decompressed_chunks(connection, self.dataset)]
 
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
-        """Do nothing, because Tiering creates no row triggers on an application's unpartitioned table."""
+        """Do nothing, because only a partitioned table has these triggers."""
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
         """Do nothing, because an unpartitioned table has no triggers that need to know which time ranges were moved."""
@@ -304,6 +304,11 @@ def require_movable(stores: Stores, dataset: Dataset) -> None:
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection, cache_catalog(connection):
             reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))
+            if dataset.cascade and not stores.is_one_database:
+                cause = "`cascade` needs the hot and the warm tier in one database"
+                raise errors.SchemaMismatch(
+                    "move rows of", dataset.name, cause, "Remove `cascade` from the policy file."
+                )
             if stores.is_one_database and not dataset.table:
                 _require_same_key_order(connection, dataset)
 
@@ -351,7 +356,7 @@ def require_deletable(stores: Stores, dataset: Dataset) -> None:
     not evaluate.
     """
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        obstacles = find_family_obstacles(connection, replace(dataset, move_when=""))
+        obstacles = find_family_obstacles(connection, replace(dataset, move_when="", guard_constraints=False))
         reject_blocking("take rows from", dataset.name, (obstacle for obstacle in obstacles if not obstacle.name))
         # A key to a single partition does not pause the dataset, but cascades like any other.
         if not moves_by_rows(connection, dataset) and (keys := referencing_keys(connection, dataset.hot_table)):

@@ -12,8 +12,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.catalog_sql import TREE
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import TREE
 
 PAGE_BYTES = 8192
 SAMPLE_PAGES = 512

@@ -7,7 +7,7 @@ caller's transaction. In SQL conditions, each table has its dataset's name as it
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -21,7 +21,7 @@ from tiering.model import Dataset, Unit
 from tiering.model.time_settings import TIERING_TIMES, TimeSettings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
-from tiering.stores.postgres.rows import constraints, sealed
+from tiering.stores.postgres.rows import sealed
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
 from tiering.stores.postgres.rows.transfer import ctid_condition, same_row_hint
 from tiering.stores.postgres.time_settings import use_times
@@ -112,41 +112,6 @@ class WaitingRows:
             )
             raise errors.BadArgument("correct withheld rows of", dataset.name, cause, hint)
 
-    def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:
-        """Apply each foreign key's ON DELETE action to the rows whose referenced row no longer exists."""
-        for key in list_action_keys(self.connection, dataset, tiered_tables):
-            orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
-            if key.on_delete == constraints.CASCADE:
-                is_needed = sql.SQL(" OR ").join([self._has_lasting_child(dataset), self._has_claimed_child(dataset)])
-                self.remove(dataset, sql.SQL("{} AND NOT ({})").format(orphans, is_needed))
-            elif self.count(dataset, orphans):
-                self._reset_columns(dataset, key, orphans)
-
-    def _reset_columns(self, dataset: Dataset, key: constraints.OutgoingKey, where: sql.Composable) -> None:
-        defaults = {}
-        if key.on_delete == constraints.SET_DEFAULT:
-            defaults = partitions.column_defaults(self.connection, dataset.hot_table)
-        values = sql.SQL(", ").join(sql.SQL(defaults.get(name, "NULL")) for name in key.set_columns)
-        execute(self.connection, "SAVEPOINT reset_columns")
-        try:
-            self._update(dataset, sql.SQL("({}) = ROW({})").format(column_list(key.set_columns), values), where)
-        except psycopg2.IntegrityError:  # PostgreSQL would have refused the DELETE, so the rows are withheld
-            execute(self.connection, "ROLLBACK TO reset_columns")
-
-    def _has_lasting_child(self, dataset: Dataset) -> sql.Composable:
-        """Return a SQL condition that is true if a row has a descendant row that would not be deleted along with it.
-
-        That is a child row, at any depth, whose foreign key lacks ON DELETE CASCADE.
-        """
-        tests: list[sql.Composable] = [sql.SQL("false")]
-        for child in dataset.children:
-            actions = {key.name: key.on_delete for key in constraints.outgoing_keys(self.connection, child.table)}
-            where = self._link(child)
-            if actions.get(foreign_key(self.connection, child).name) == constraints.CASCADE:
-                where += sql.SQL(" AND ") + self._has_lasting_child(child)
-            tests.append(sql.SQL("EXISTS (SELECT {})").format(self._from(child, where)))
-        return sql.SQL("({})").format(sql.SQL(" OR ").join(tests))
-
     def _has_claimed_child(self, dataset: Dataset) -> sql.Composable:
         """Return a SQL condition that is true if a descendant of a row also refers to a row in the application's table.
 
@@ -221,23 +186,6 @@ class WaitingRows:
             execute_format(self.connection, create, trash, self._table(dataset))
             self.trash_tables[dataset.name] = trash
         return identifier(self.trash_tables[dataset.name])
-
-
-def list_action_keys(
-    connection: Connection, dataset: Dataset, tiered_tables: Collection[str]
-) -> list[constraints.OutgoingKey]:
-    """List the foreign keys whose ON DELETE action applies to rows that are moved back, cascades first.
-
-    Keys that reference a tiered table are excluded, because the referenced row may merely be in another tier. Keys that
-    reference an empty table are excluded too, because that table may have been recreated after a loss.
-    """
-    keys = []
-    for key in constraints.outgoing_keys(connection, dataset.hot_table):
-        if key.on_delete not in (constraints.CASCADE, constraints.SET_NULL, constraints.SET_DEFAULT):
-            continue
-        if key.is_action_certain and key.target not in tiered_tables and partitions.has_rows(connection, key.target):
-            keys.append(key)
-    return sorted(keys, key=lambda key: key.on_delete != constraints.CASCADE)
 
 
 @contextmanager

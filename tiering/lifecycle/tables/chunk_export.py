@@ -28,6 +28,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import SinglePassTransitionEffects, SourceChanged
+from tiering.lifecycle.key_recording import read_recorder
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, compared_columns, verify_copy
 from tiering.lifecycle.pacer import pacer_of
@@ -47,6 +48,7 @@ from tiering.stores.postgres.hypertables import chunks as hypertable
 from tiering.stores.postgres.hypertables.chunks import Chunk
 from tiering.stores.postgres.hypertables.compressed_copy import CompressedCopy, divide_chunks
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.moved_keys.index import record_table
 from tiering.stores.postgres.pieces import DividedTable
 from tiering.stores.progress import Progress
 
@@ -143,6 +145,8 @@ class ChunkExport(SinglePassTransitionEffects):
             # Publishing waits for the bucket, so it comes before the lock for which the application waits.
             record = lake_file.publish_object(context, connection, replaces=None)
             record_export(context, connection, record, trash, size_bytes)
+            if recorder := read_recorder(context.stores, connection, dataset, context.unit):
+                record_table(connection, recorder, copy.table)
             lock_briefly(connection, dataset.table, copy.table, *(chunk.name for chunk in chunks), *referenced_tables)
             _require_current_copy(context, connection, stamp)
             copy.replace_chunks(connection, chunks, trash)

@@ -19,6 +19,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.key_recording import index_sealed_table, prepare_recorder
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
@@ -79,6 +80,7 @@ def seal_partition(context: MoveContext) -> MoveRecord:
     if not sealed:
         _take_partition(context, partition.name if partition else "", table)
 
+    index_sealed_table(context.stores, prepare_recorder(context.stores, dataset, unit), table)
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # If the rows violate the key, the checkpoint reports them.
         add_primary_key(connection, table, dataset)
@@ -144,6 +146,7 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
     unit = context.unit
     sealed = partitions.sealed_parent(context.dataset.name)
     columns = follow_migration(context.stores, dataset)
+    recorder = prepare_recorder(context.stores, dataset, unit)
     with (
         context.stores.warm.transaction("seal", str(unit)) as ledger,
         context.stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
@@ -167,6 +170,8 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
             owner_partitions.drop_owner_dependencies(connection, table, dataset.key)
         partitions.block_writes(connection, table)
         partitions.attach(connection, sealed, table, unit, dataset)
+        if recorder:
+            recorder.record_pending(connection)
         if context.record.transition is Transition.HOT_TO_WARM:
             late_guard.add_units(connection, dataset, [(unit.begin, unit.end)], table)
 

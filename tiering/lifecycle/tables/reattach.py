@@ -35,8 +35,9 @@ from tiering.stores.postgres.connection import (
     fetch_value,
     identifier,
 )
-from tiering.stores.postgres.late_rows import extract_late_rows, without_triggers
+from tiering.stores.postgres.late_rows import extract_late_rows
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.owner_triggers import without_triggers
 from tiering.stores.postgres.partition_rebuild import PartitionRebuild
 from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld

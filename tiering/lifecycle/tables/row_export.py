@@ -24,6 +24,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import SinglePassTransitionEffects, SourceChanged
+from tiering.lifecycle.key_recording import read_recorder
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
@@ -282,5 +283,6 @@ def _save_file(context: MoveContext, connection: Connection, table: str, file: I
 
 
 def _delete_rows(context: MoveContext, connection: Connection) -> None:
-    _require_stamp(context, in_place.delete_rows(connection, context.dataset, context.unit))
+    recorder = read_recorder(context.stores, connection, context.dataset, context.unit)
+    _require_stamp(context, in_place.delete_rows(connection, context.dataset, context.unit, recorder))
     execute(connection, "SET LOCAL lock_timeout = %s", (LOCK_TIMEOUT_MS,))

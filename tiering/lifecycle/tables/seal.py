@@ -13,6 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import create_units
+from tiering.lifecycle.key_recording import index_sealed_table, prepare_recorder
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.return_rows import ReturnedRows, return_sealed_rows
 from tiering.lifecycle.rows.seal import seal_rows
@@ -32,6 +33,7 @@ from tiering.stores.postgres import late_guard, partition_record, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.late_rows import extract_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
+from tiering.stores.postgres.moved_keys.index import KeyRecorder
 
 
 class TableSealer(Protocol):
@@ -90,11 +92,12 @@ class _ManagedPartitionSealer(TableSealer):
         transaction.
         """
         _prepare_partition(context)
-        sealed = _seal_partition(context)
+        recorder = prepare_recorder(context.stores, context.dataset, context.unit)
+        sealed = _seal_partition(context, recorder)
         if sealed is None:
             # Rows that arrived before their partition existed can be planned before it is created.
             create_units(context.stores, context.dataset, [(context.unit.begin, context.unit.end)])
-            sealed = _seal_partition(context)
+            sealed = _seal_partition(context, recorder)
         if sealed is None:
             raise errors.NotFound(
                 "seal",
@@ -103,6 +106,7 @@ class _ManagedPartitionSealer(TableSealer):
                 "The partition may have been detached by hand. To compare Tiering's records with the "
                 "database, run `tiering fsck`.",
             )
+        index_sealed_table(context.stores, recorder, sealed.name)
         with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             late_guard.record_unused_columns(connection, sealed.name, context.unit, context.dataset)
         return context.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
@@ -111,6 +115,7 @@ class _ManagedPartitionSealer(TableSealer):
         table = partitions.hot_partition(context.unit)
         parent = partitions.hot_parent(context.dataset)
         sealed = partitions.sealed_parent(context.dataset.name)
+        recorder = prepare_recorder(context.stores, context.dataset, context.unit)
         with _leased_hot_transaction(context) as connection:
             # One transaction creates and fills the table, so a table that an earlier attempt has left is complete.
             if not partitions.relation_exists(connection, table):
@@ -120,7 +125,10 @@ class _ManagedPartitionSealer(TableSealer):
                 extract_late_rows(connection, table, context.unit, context.dataset)
                 partitions.block_writes(connection, table)
                 partitions.attach(connection, sealed, table, context.unit, context.dataset)
+                if recorder:
+                    recorder.record_pending(connection)
             size = partitions.size_bytes(connection, table)
+        index_sealed_table(context.stores, recorder, table)
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
@@ -159,7 +167,7 @@ def _prepare_partition(context: MoveContext) -> None:
     detach.record_partition(context, partition.name)
 
 
-def _seal_partition(context: MoveContext) -> partitions.Partition | None:
+def _seal_partition(context: MoveContext, recorder: KeyRecorder | None) -> partitions.Partition | None:
     hot = partitions.hot_parent(context.dataset)
     sealed = partitions.sealed_parent(context.dataset.name)
     with _leased_hot_transaction(context) as connection:
@@ -173,5 +181,7 @@ def _seal_partition(context: MoveContext) -> partitions.Partition | None:
             partitions.block_writes(connection, partition.name)
             partitions.attach(connection, sealed, partition.name, context.unit, context.dataset)
             late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], partition.name)
+            if recorder:
+                recorder.record_pending(connection)
         # An earlier attempt may have sealed the partition and been killed before it updated the ledger.
         return partition or partitions.find_partition(connection, context.dataset, sealed, context.unit)

@@ -35,6 +35,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_move
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.key_upkeep import follow_moved_rows
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.maintenance.convert import prepare_return
@@ -95,7 +96,7 @@ class TieredUnit:
         """The number of rows of the time range that are back in the hot tier."""
         if self.problem and not self.handover.withheld_count:
             return 0
-        return max(0, self.row_count - self.handover.withheld_count - self.handover.removed_count)
+        return max(0, self.row_count - self.handover.withheld_count)
 
 
 def list_tiered_units(
@@ -325,6 +326,8 @@ def untier_units(
             if handover != Handover():
                 entry = results.get((name, unit.begin), TieredUnit(replace(unit, dataset=name), SEALED, 0))
                 results[name, unit.begin] = replace(entry, handover=handover)
+        if not dataset.parent:
+            follow_moved_rows(stores, dataset.family, [unit.begin])
         progress(unit.name, len(units))
     return list(results.values())
 

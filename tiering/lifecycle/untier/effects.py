@@ -34,19 +34,14 @@ It raises CommitConflict if the time range has changed since it was read.
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """What `tiering untier` did with those rows of a time range that it could not put back unchanged.
+    """What `tiering untier` did with those rows of a time range that it could not put back.
 
     Attributes:
         withheld_count: The number of rows left behind because the table rejects them, their parent or their child.
-        removed_count: The number of rows that ON DELETE CASCADE has moved to `trash_table`.
-        changed_count: The number of references that ON DELETE SET NULL or SET DEFAULT has changed.
     """
 
     problem: str = ""
     withheld_count: int = 0
-    removed_count: int = 0
-    changed_count: int = 0
-    trash_table: str = ""
 
 
 class DocumentsWithheld(errors.PermanentError):

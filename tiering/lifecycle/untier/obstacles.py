@@ -1,7 +1,7 @@
 """Find what makes it unsafe to move rows back to the hot table with `tiering untier`.
 
-That is a replication subscriber that still has the rows, or a TimescaleDB retention job that would drop them. The other
-problems that block moves do not block `tiering untier`.
+That is a replication subscriber that still has the rows, a TimescaleDB retention job that would drop them, an INSERT
+trigger that cannot be disabled, or an unfinished cascade. The other problems that block moves do not block it.
 """
 
 from __future__ import annotations
@@ -9,18 +9,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tiering.model import Dataset, Form, State, Unit
+from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.policy.inventory import InventoryItem, TablePart, evaluate_items
 from tiering.policy.obstacles import Obstacle
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
 from tiering.stores.postgres.hypertables.jobs import find_unsafe_retentions
+from tiering.stores.postgres.moved_keys.cascades import list_cascades
 from tiering.stores.postgres.owner_partitions import is_hypertable
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 
 def find_untier_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
-    """List the replication subscribers and retention jobs that make it unsafe to move these time ranges back to the hot
-    table.
+    """List what makes it unsafe to move these time ranges back to the hot table.
 
     Problems that the policy file acknowledges are left out. This changes nothing.
     """
@@ -29,8 +30,13 @@ def find_untier_obstacles(stores: Stores, dataset: Dataset, units: Sequence[Unit
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         has_chunks = dataset.table and is_hypertable(connection, dataset.table)
         jobs = list(find_unsafe_retentions(connection, dataset)) if has_chunks else []
-    job_obstacles = evaluate_items(dataset, jobs, TablePart.ROWS, is_installed=False)
-    return [*job_obstacles, *_find_subscriber_conflicts(stores, dataset, units)]
+        obstacles = evaluate_items(dataset, jobs, TablePart.ROWS, is_installed=False)
+        for member in dataset.family if moves_by_rows(connection, dataset) else ():
+            obstacles += inventory.find_insert_triggers(connection, member)
+        if list_cascades(connection, dataset):  # the rows would refer to any new row with the deleted key
+            cascade = UnfinishedWork(WorkKind.CASCADE, dataset.name)
+            obstacles.append(Obstacle(cascade.cause, cascade.remedy))
+    return [*obstacles, *_find_subscriber_conflicts(stores, dataset, units)]
 
 
 def _find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:

@@ -5,7 +5,7 @@ The rows are loaded into a holding table, verified, and then moved into the hot 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -16,14 +16,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.compliance.holds import require_current_holds
-from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.table_layout import OwnerPartitions, read_table_layout
 from tiering.lifecycle.space.budget import require_disk_budget
-from tiering.lifecycle.stores.waiting_rows import WaitingRows, list_action_keys
+from tiering.lifecycle.stores.waiting_rows import WaitingRows
 from tiering.lifecycle.tables.detach import follow_migration
 from tiering.lifecycle.tables.seal import find_sealed_table, sealer_of
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
@@ -136,31 +134,13 @@ class TableUntier(UntierEffects):
     def hand_over_rows(
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
-        """Move the rows from the holding table into the application's table, and return the outcome for each dataset.
-
-        If a row refers to a row that has been deleted meanwhile, the foreign key's ON DELETE action is applied first.
-        """
+        """Move the rows from the holding table into the application's table, and return each dataset's outcome."""
         if not (table := find_sealed_table(stores, dataset, unit)):
             return {}
         _advance_sequences(stores, dataset, table)
         sealer = sealer_of(stores, dataset)
         if dataset.parent:  # its rows go to its late table, and wait there for their parents
             return {dataset.name: Handover(sealer.unseal(stores, dataset, unit, table).problem)}
-
-        tiered_tables = {other.hot_table for other in stores.policies.datasets if other.is_tiered}
-        members = list(dataset.family)
-        # `_has_orphans` scans in short transactions. It usually saves a scan of the whole table in the transaction
-        # below.
-        if _has_orphans(stores, dataset, table, tiered_tables):
-            require_current_holds(stores, "untier", actor)
-        else:
-            members.remove(dataset)
-        with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (ledger, waiting):
-            # A legal hold forbids deleting or changing the rows. Their foreign key then refuses them, and they are
-            # withheld.
-            if not lock_dataset_holds(stores, ledger, dataset).reason_for(unit):
-                for member in reversed(members):
-                    waiting.apply_delete_actions(member, tiered_tables)
 
         problem = sealer.unseal(stores, dataset, unit, table).problem
         withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
@@ -169,9 +149,6 @@ class TableUntier(UntierEffects):
             handovers[member.name] = Handover(
                 problem=problem if member.name == dataset.name else "",
                 withheld_count=withheld_counts.get(member.name, 0),
-                removed_count=waiting.removed_counts[member.name],
-                changed_count=waiting.changed_counts[member.name],
-                trash_table=waiting.trash_tables.get(member.name, ""),
             )
         return handovers
 
@@ -245,15 +222,6 @@ def _advance_sequences(stores: Stores, dataset: Dataset, table: str) -> None:
         with stores.hot.transaction("inspect", dataset.name) as connection:
             split.prefer_range_scan(connection)
             advance_sequences(connection, dataset.hot_table, table, piece.condition)
-
-
-def _has_orphans(stores: Stores, dataset: Dataset, table: str, tiered_tables: Collection[str]) -> bool:
-    """Return whether a row in a holding table refers to a deleted row, through a foreign key with an ON DELETE
-    action.
-    """
-    with stores.hot.transaction("inspect", dataset.name) as connection:
-        keys = list_action_keys(connection, dataset, tiered_tables)
-    return any(sealed.count_rows(stores.hot, dataset, table, key.orphan_condition(dataset.name)) for key in keys)
 
 
 def count_withheld_rows(stores: Stores, dataset: Dataset, unit: Unit) -> dict[str, int]:

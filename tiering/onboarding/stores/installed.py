@@ -117,10 +117,14 @@ def drop_late_table(connection: Connection, dataset: str) -> None:
 
 
 def list_triggers(connection: Connection) -> list[tuple[str, list[str]]]:
-    """List the application's tables and partitions that have Tiering's triggers, each with the triggers' names."""
+    """List the application's tables and partitions that have Tiering's triggers, each with the triggers' names.
+
+    The triggers on a table of another role go with their functions instead.
+    """
     statement = """SELECT nspname || '.' || relname, array_agg(tgname::text) FROM pg_trigger
                    JOIN pg_class c ON c.oid = tgrelid JOIN pg_namespace n ON n.oid = relnamespace
-                   WHERE starts_with(tgname, %s) AND tgparentid = 0 GROUP BY 1 ORDER BY 1"""
+                   WHERE starts_with(tgname, %s) AND tgparentid = 0 AND nspname !~ '^_timescaledb'
+                     AND pg_has_role(relowner, 'USAGE') GROUP BY 1 ORDER BY 1"""
     return fetch(connection, statement, (TRIGGER_PREFIX,))
 
 

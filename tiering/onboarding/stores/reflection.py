@@ -20,9 +20,9 @@ from tiering.onboarding.plan.candidates import TieringCandidate
 from tiering.onboarding.plan.request import DraftRequest
 from tiering.onboarding.plan.time_columns import KEY_AXES, TimeColumn, epoch_format, is_placeholder, key_format
 from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres.catalog_sql import TREE
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
 from tiering.stores.postgres.hypertables.chunks import read_extension_schema
-from tiering.stores.postgres.rows.catalog import TREE
 from tiering.stores.postgres.rows.children import columns_equal
 
 SAMPLE_BYTES = 32 << 20

@@ -11,6 +11,7 @@ from tiering import errors
 from tiering.backup import dump_definitions, find_dump_tools
 from tiering.repair.plan import TableColumn
 from tiering.repair.stores.condition import without_reader_grants
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES, TREE
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -22,7 +23,7 @@ from tiering.stores.postgres.connection import (
     qualified_names,
 )
 from tiering.stores.postgres.partitions import existing_relations, regclass
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE, ForeignKey
+from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.sequences import read_last_values
 
 _CREATE_HINT = "Create the objects that the table needs, or create the empty table yourself. Then repeat the repair."

@@ -16,9 +16,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.repair.plan import TableColumn, TableShape
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES
 from tiering.stores.postgres.connection import column_list, execute_format, fetch, identifier
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
 from tiering.stores.postgres.rows.children import columns_equal
 
 Texts = list[str | None]

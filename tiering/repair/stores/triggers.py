@@ -13,11 +13,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.repair.plan import Trigger
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES, TREE
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 
 # The bits of tgtype are 4 for INSERT, 8 for DELETE and 16 for UPDATE. PostgreSQL 14 calls an inherited trigger
 # internal. The built-in functions, such as tsvector_update_trigger, and TimescaleDB's write none of the owner's rows.

@@ -102,6 +102,17 @@ def read_all_versions(connection: Connection, dataset: str) -> dict[datetime, li
     return read_versions(connection, dataset, [begin for (begin,) in fetch(connection, statement, (dataset,))])
 
 
+def read_key_versions(connection: Connection, dataset: str, begins: Collection[datetime] | None) -> dict[datetime, str]:
+    """Return the token of each time range's last version that may have removed or changed moved rows, if it has one."""
+    statement = """SELECT DISTINCT ON (begin_at) begin_at, token::text FROM tiering.unit_version
+                   WHERE dataset = %(dataset)s AND cause <> ALL(%(keeping)s)
+                     AND (%(is_all)s OR begin_at = ANY(%(begins)s))
+                   ORDER BY begin_at, number DESC"""
+    keeping = [str(cause) for cause in (Cause.MOVE, Cause.APPEND, Cause.STORE, Cause.UNDO_DELETE)]
+    arguments = {"dataset": dataset, "keeping": keeping, "is_all": begins is None, "begins": list(begins or ())}
+    return dict(fetch(connection, statement, arguments))
+
+
 def read_last_number(connection: Connection) -> int:
     """Return the number of the ledger's newest version, or 0."""
     return int(fetch_value(connection, "SELECT coalesce(max(number), 0) FROM tiering.unit_version"))

@@ -10,7 +10,6 @@ that are never reported.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
 
@@ -18,11 +17,12 @@ from tiering.model import Dataset
 from tiering.policy.inventory import COLUMNS_MAX, InventoryItem, TablePart, evaluate_items, list_silent_kinds
 from tiering.policy.obstacles import Obstacle
 from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.catalog_sql import TREE
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.hypertables.jobs import find_unsafe_refreshes, find_unsafe_retentions
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
+from tiering.stores.postgres.owner_triggers import CAN_DISABLE
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.rows.catalog import TREE
 
 _FEW_RELATIONS_MAX = 50
 
@@ -104,10 +104,10 @@ _RETURN_PRIVILEGES = """
 # The bits of tgtype are 1 for ROW, 2 for BEFORE, 4 for INSERT and 8 for DELETE. PostgreSQL 14 calls an inherited
 # trigger internal, and TimescaleDB's ts_insert_blocker never sees a row. A child's row leaves only with the parent row
 # that it refers to, so that key need not be validated.
-_WRITES = """
-    SELECT CASE WHEN tgtype & 8 <> 0 THEN 'delete trigger' WHEN tgtype & 7 = 7 THEN 'before insert trigger'
-                ELSE 'insert trigger' END, tgname::text, ''
+_WRITES = f"""
+    SELECT CASE WHEN tgtype & 8 <> 0 THEN 'delete trigger' ELSE 'insert trigger' END, tgname::text, ''
     FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('O', 'A') AND tgtype & 12 <> 0 AND %(is_by_rows)s
+     AND (tgtype & 8 <> 0 OR NOT {CAN_DISABLE})
      AND (NOT tgisinternal OR tgparentid <> 0 AND tgconstraint = 0)
      AND CASE WHEN tgname <> 'ts_insert_blocker' AND NOT starts_with(tgname, %(trigger_prefix)s)
               THEN strpos(pg_get_triggerdef(oid), '''tiering.moving''') = 0 END
@@ -116,6 +116,9 @@ _WRITES = """
     UNION ALL SELECT 'unvalidated constraint', conname::text, quote_ident(conname) FROM pg_constraint k
               WHERE conrelid = c.oid AND NOT convalidated AND confrelid IS DISTINCT FROM to_regclass(%(parent)s)
                 AND to_jsonb(k) ->> 'conenforced' IS DISTINCT FROM 'false'
+    UNION ALL SELECT 'exclusion constraint', conname::text, '' FROM pg_constraint k
+              WHERE conrelid = c.oid AND c.oid = %(root)s
+                AND (contype = 'x' OR contype <> 'f' AND to_jsonb(k) ->> 'conperiod' = 'true')
     UNION ALL SELECT 'foreign key', conrelid::regclass || ': ' || conname, '' FROM pg_constraint
               WHERE oid = ANY (ARRAY(SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
                                         AND refobjid = c.oid AND refobjsubid > 0))
@@ -241,9 +244,8 @@ def find_table_obstacles(
 
 
 def find_insert_triggers(connection: Connection, dataset: Dataset) -> list[Obstacle]:
-    """List the unacknowledged INSERT triggers of an ordinary table, as obstacles to inserting moved rows unasked."""
-    obstacles = find_table_obstacles(connection, dataset, TablePart.ROWS, ("insert trigger", "before insert trigger"))
-    return [replace(obstacle, is_blocking=True) for obstacle in obstacles]
+    """List the unacknowledged INSERT triggers of an ordinary table that this role cannot disable."""
+    return find_table_obstacles(connection, dataset, TablePart.ROWS, ("insert trigger",))
 
 
 def find_partition_obstacles(connection: Connection, dataset: Dataset, partition: str = "") -> list[Obstacle]:

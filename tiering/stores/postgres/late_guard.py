@@ -54,21 +54,33 @@ def bypass_guard(connection: Connection) -> None:
     execute(connection, "SET LOCAL tiering.late = 'replace'")
 
 
+def check_keys_anyway(connection: Connection, *, replaces: bool) -> None:
+    """Let unique indexes cover the moved rows despite `bypass_guard`. With `replaces`, a row may replace one."""
+    execute(connection, "SET LOCAL tiering.keys = %s", ("replace" if replaces else "refuse",))
+
+
+def install_script(connection: Connection, table: str, *names: str) -> None:
+    """Run SQL scripts, unless the comment of one of their tables shows that this version of them has already run."""
+    script = "".join(map(tiering.sql.read, names))
+    if partitions.read_comment(connection, table) != (version := _digest(script)):
+        execute(connection, script)
+        execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(version))
+
+
 def install(connection: Connection, dataset: Dataset, columns: Sequence[Column], *, has_warm: bool) -> None:
     """Install or update the triggers and functions that check a dataset's writes to already moved time ranges.
 
     No table is locked if everything is already up to date.
     """
-    script = tiering.sql.read("statements") + tiering.sql.read("late_writes")
-    if partitions.read_comment(connection, "tiering.late_rule") != (version := _digest(script)):
-        execute(connection, script)
-        execute_format(connection, "COMMENT ON TABLE {} IS {}", "tiering.late_rule", sql.Literal(version))
+    install_script(connection, "tiering.late_rule", "statements", "late_writes")
     if not fetch(connection, _IS_RECORDED, {"dataset": dataset.name}):
         # A schema dump brings the original's moved ranges along. The caller adds those of this database's ledger.
-        _change_moved_ranges(connection, dataset.name, "*", [])
+        change_moved_ranges(connection, dataset.name, "*", [])
     parent = partitions.hot_parent(dataset)
     column_names = {number: name for number, name, _, _ in partitions.numbered_columns(connection, parent)}
     defaults = {c.name: c.initial_default for c in columns if c.initial_default is not None}
+    is_indexed = dataset.late == "refuse" and dataset.guard_constraints
+    is_indexed = is_indexed and partitions.unique_key_covers(connection, parent, dataset.key, ignores_nulls=True)
     execute(
         connection,
         """INSERT INTO tiering.late_rule AS old VALUES (%s, %s, %s, %s, %s::regclass, %s, %s, %s, %s)
@@ -78,7 +90,7 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
            WHERE old IS DISTINCT FROM excluded""",
         (
             dataset.name,
-            dataset.late,
+            "indexed" if is_indexed else dataset.late,
             list(dataset.key),
             has_warm,
             regclass(parent),
@@ -88,7 +100,7 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
         ),
     )
     _sync_columns(connection, dataset)
-    _change_moved_ranges(connection, dataset.name, "+", [])
+    change_moved_ranges(connection, dataset.name, "+", [])
     if dataset.append_only:  # a late row replaces nothing, so there is nothing to guard
         drop_triggers(connection, partitions.late_partition(connection, dataset))
     else:
@@ -101,7 +113,7 @@ def _digest(text: str) -> str:
 
 def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> None:
     late_table = partitions.late_partition(connection, dataset)
-    moved_ranges = _moved_function(dataset.name)
+    moved_ranges = moved_function(dataset.name)
     parent = sql.Literal(regclass(partitions.hot_parent(dataset)))
     writer = sql.SQL(
         "set_config('tiering.late_writer', "
@@ -151,15 +163,16 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
 
 
 def drop_triggers(connection: Connection, table: str) -> None:
-    """Drop Tiering's triggers from a table's default partition, blocking the application as briefly as possible."""
-    statement = "SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND starts_with(tgname, %s)"
-    if triggers := fetch(connection, statement, (regclass(table), TRIGGER_PREFIX)):
+    """Drop these triggers from a table's default partition, blocking the application as briefly as possible."""
+    statement = "SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND tgname ~ %s"
+    if triggers := fetch(connection, statement, (regclass(table), f"^{TRIGGER_PREFIX}(insert|update|delete)_")):
         lock_briefly(connection, table)
     for (name,) in triggers:
         execute_format(connection, "DROP TRIGGER IF EXISTS {} ON {}", sql.Identifier(name), table)
 
 
-def _moved_function(dataset: str) -> sql.Composed:
+def moved_function(dataset: str) -> sql.Composed:
+    """Return the call of the function that has a dataset's moved ranges."""
     return sql.SQL("{}()").format(sql.Identifier("tiering", f"moved_{dataset}"))
 
 
@@ -169,13 +182,13 @@ def multirange(ranges: Collection[Bounds]) -> sql.Composed:
     return sql.SQL("{}::tstzmultirange").format(sql.Literal(f"{{{ranges_text}}}"))
 
 
-def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
+def change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
     """Update the set of time ranges that the triggers treat as moved.
 
     `operator` is `+` to add `ranges`, `-` to remove them, or `*` to keep only the overlap with them.
     """
     take_advisory_lock(connection, Lock.MOVED_RANGES.format(dataset))
-    function = _moved_function(dataset)
+    function = moved_function(dataset)
     exists = fetch_value(connection, "SELECT to_regprocedure(%s) IS NOT NULL", (function.as_string(connection),))
     select = sql.SQL("SELECT ({0} {1} {2})::text, {0}::text")
     old_ranges = function if exists else multirange([])
@@ -217,7 +230,7 @@ def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bound
             "ends": [end for _, end in ranges],
         },
     )
-    _change_moved_ranges(connection, dataset.name, "+", ranges)
+    change_moved_ranges(connection, dataset.name, "+", ranges)
 
 
 def remove_unit(connection: Connection, unit: Unit) -> None:
@@ -229,7 +242,7 @@ def remove_unit(connection: Connection, unit: Unit) -> None:
         "DELETE FROM tiering.late_unit WHERE dataset = %s AND begin_at >= %s AND end_at <= %s",
         (unit.dataset, unit.begin, unit.end),
     ):
-        _change_moved_ranges(connection, unit.dataset, "-", [(unit.begin, unit.end)])
+        change_moved_ranges(connection, unit.dataset, "-", [(unit.begin, unit.end)])
 
 
 # -- unused columns: a write that omits only those loses nothing, even if PostgreSQL cannot read the unit -----------

@@ -18,14 +18,11 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
+from tiering.stores.postgres.owner_triggers import without_triggers
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.transfer import copy_rows_back
 from tiering.stores.postgres.time_settings import database_times
-
-_ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
-BEFORE_INSERT_ROW = 0b111
-"""The bits of `pg_trigger.tgtype` of a trigger that can change or skip an inserted row."""
 
 
 def has_late_rows(connection: Connection, unit: Unit, dataset: Dataset) -> bool:
@@ -150,26 +147,3 @@ def _reject_publications(connection: Connection, late_table: str) -> None:
             f"Publish the table, not its partition: ALTER PUBLICATION {publications[0][0]} DROP TABLE {late_table}; "
             f"ALTER PUBLICATION {publications[0][0]} ADD TABLE {parent}. Until then the rows stay readable.",
         )
-
-
-@contextlib.contextmanager
-def without_triggers(connection: Connection, table: str, kind: int = 0) -> Iterator[None]:
-    """Disable a table's triggers, including inherited triggers, while the block runs.
-
-    After an error, the rollback enables them again. Tiering's own triggers are bypassed with a setting instead, which
-    needs no lock. Only triggers whose `tgtype` includes all the bits of `kind` are disabled.
-    """
-    late_guard.bypass_guard(connection)
-    triggers = fetch(
-        connection,
-        """SELECT t.tgname, t.tgenabled FROM pg_trigger t LEFT JOIN pg_constraint c ON c.oid = t.tgconstraint
-           WHERE t.tgrelid = to_regclass(%s) AND t.tgenabled <> 'D' AND coalesce(c.contype, 't') = 't'
-             AND (NOT t.tgisinternal OR t.tgparentid <> 0) AND NOT starts_with(t.tgname, %s)
-             AND t.tgtype & %s = %s""",
-        (regclass(table), late_guard.TRIGGER_PREFIX, kind, kind),
-    )
-    for name, _ in triggers:
-        execute_format(connection, "ALTER TABLE {} DISABLE TRIGGER {}", table, sql.Identifier(name))
-    yield
-    for name, mode in triggers:
-        execute_format(connection, "ALTER TABLE {} {} TRIGGER {}", table, sql.SQL(_ENABLED[mode]), sql.Identifier(name))

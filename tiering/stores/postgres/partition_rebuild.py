@@ -19,6 +19,7 @@ from psycopg2 import sql
 from psycopg2.errorcodes import INSUFFICIENT_PRIVILEGE
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.partition_definition import PartitionDefinition, RebuildPhase
 from tiering.stores.postgres import owner_partitions, partitions
@@ -28,6 +29,8 @@ from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.time_settings import database_times
 
 log = logging.getLogger(__name__)
+
+LOST_POLICIES = "lost_policies"
 
 _OUTDATED = ("42", "3F", "22", "0A", "55000")
 """The SQLSTATEs of a statement that no longer fits the schema, as when its column, role or enum label is gone."""
@@ -271,6 +274,14 @@ class PartitionRebuild:
                 # A privilege can be granted for the next attempt, whereas a skipped trigger or owner stays lost.
                 if exc.pgcode == INSUFFICIENT_PRIVILEGE or not (exc.pgcode or "").startswith(_OUTDATED):
                     raise
+                if statement.startswith("CREATE POLICY") and LOST_POLICIES not in self.dataset.acknowledge:
+                    cause = f"its row-level security policies cannot be created again: {exc.diag.message_primary}"
+                    hint = (
+                        "Restore what the policies need. To get the partition back without any of its policies, add "
+                        f"`acknowledge: [{LOST_POLICIES}]` to the dataset {self.dataset.name}. A query that names the "
+                        "partition then finds no rows."
+                    )
+                    raise errors.SchemaMismatch("untier", self.name, cause, hint) from None
                 execute(connection, "ROLLBACK TO rebuild; RELEASE rebuild")
                 log.warning(
                     "a property was not restored on %s: %s. The failed statement was: %s",

@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset
 from tiering.model.table_time import on_clock, time_of
 from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres.catalog_sql import TREE
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog
 
@@ -37,7 +38,7 @@ EMPTY_TAIL_PAGES_MAX = 1024
 SAMPLE_PAGES = 32
 BRIN_SECONDS_MAX = 30
 
-_HEAPS = f"""{catalog.TREE}
+_HEAPS = f"""{TREE}
     SELECT nspname || '.' || relname, pages, relfilenode, reltuples,
            reltuples > 0 AND pages <= 1.5 * relpages AND EXISTS (
                SELECT FROM pg_stats s WHERE (schemaname, tablename, s.attname) = (nspname, c.relname, %(column)s)
@@ -313,7 +314,7 @@ def count_periods_by_brin(
 
     Returns None if the query takes longer than `BRIN_SECONDS_MAX`, because it would hold its snapshot for too long.
     """
-    fetched_query = f"""{catalog.TREE} SELECT sum(pg_stat_get_xact_blocks_fetched(id))::bigint FROM tree
+    fetched_query = f"""{TREE} SELECT sum(pg_stat_get_xact_blocks_fetched(id))::bigint FROM tree
                         WHERE current_setting('track_counts')::boolean"""
     arguments = {"table": partitions.regclass(table.name)}
     fetched_before = fetch_value(connection, fetched_query, arguments)

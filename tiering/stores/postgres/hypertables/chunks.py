@@ -44,7 +44,8 @@ _CAN_DROP = """
        AND EXISTS (SELECT FROM pg_settings WHERE name = 'timescaledb.enable_direct_compress_insert')
        AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid)
        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal AND tgtype & 12 <> 0
-                         AND tgenabled IN ('O', 'A') AND strpos(pg_get_triggerdef(oid), '''tiering.moving''') = 0)
+                         AND tgenabled IN ('O', 'A') AND NOT starts_with(tgname, 'zz_tiering_')
+                         AND strpos(pg_get_triggerdef(oid), '''tiering.moving''') = 0)
        AND NOT EXISTS (SELECT FROM pg_publication p, pg_get_publication_tables(p.pubname::text) published
                        WHERE published.relid IN (SELECT c.oid UNION SELECT inhrelid FROM pg_inherits
                                                  WHERE inhparent = c.oid))

@@ -13,18 +13,12 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.catalog_cache import fetch_catalog
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES, TREE
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.partitions import regclass
 
 SMALL_BYTES_MAX = 8 << 20
 """The size of a table that every run can afford to read in full."""
-
-TREE = """WITH RECURSIVE tree (id) AS (SELECT to_regclass(%(table)s)::oid
-                                       UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id)"""
-"""An SQL WITH clause that defines `tree`: the OIDs of a table and of all its partitions or chunks."""
-
-COLUMN_NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (number, place)
-                  JOIN pg_attribute ON attrelid = {} AND attnum = number ORDER BY place)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,10 +123,12 @@ def estimate_reusable_bytes(connection: Connection, table: str) -> int | None:
 
 def schema_signature(connection: Connection, names: Sequence[str]) -> str:
     """Return a text that changes with the tables' files, columns, triggers, rules, publications and foreign keys."""
-    # Every change of a catalog row gives it a new xmin. A foreign key appears as internal triggers on both tables.
+    # Every change of a catalog row gives it a new xmin. Triggers are described instead, because a batch may disable
+    # them and enable them again. A foreign key appears as internal triggers on both tables.
     statement = """SELECT string_agg(concat(c.oid, '/', relfilenode, relhasrules,
                        ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid ORDER BY attnum),
-                       ARRAY(SELECT xmin FROM pg_trigger WHERE tgrelid = c.oid ORDER BY oid),
+                       ARRAY(SELECT concat(oid, tgenabled, tgtype, tgfoid, md5(tgqual)) FROM pg_trigger
+                             WHERE tgrelid = c.oid ORDER BY oid),
                        ARRAY(SELECT xmin FROM pg_publication_rel WHERE prrelid = c.oid ORDER BY oid),
                        ARRAY(SELECT xmin FROM pg_publication ORDER BY oid)), '' ORDER BY c.oid)
                    FROM pg_class c WHERE c.oid = ANY(%s::regclass[])"""

@@ -13,24 +13,16 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.catalog_sql import COLUMN_NAMES
 from tiering.stores.postgres.connection import column_list, fetch, fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
 from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.time_settings import database_times
 
-CASCADE = "c"
-SET_NULL = "n"
-SET_DEFAULT = "d"
-"""Values of `pg_constraint.confdeltype`."""
-
-# PostgreSQL 14 has no confdelsetcols.
-_SET_COLUMNS = "coalesce(translate(to_jsonb(k) ->> 'confdelsetcols', '[]', '{}')::int2[], conkey)"
 _HAS_PLAIN_COLUMNS = """conkey <@ ARRAY(SELECT attnum FROM pg_attribute
                                         WHERE attrelid = conrelid AND attnum > 0 AND attgenerated = '')"""
 _REFERENCES = f"""
     SELECT conname, nspname || '.' || relname, {COLUMN_NAMES.format("conkey", "conrelid")},
-           {COLUMN_NAMES.format("confkey", "confrelid")}, confdeltype, {COLUMN_NAMES.format(_SET_COLUMNS, "conrelid")},
-           confupdtype IN ('a', 'r') OR (confupdtype = confdeltype AND confdeltype <> 'c')
+           {COLUMN_NAMES.format("confkey", "confrelid")}
     FROM pg_constraint k JOIN pg_class c ON c.oid = confrelid JOIN pg_namespace n ON n.oid = relnamespace
     WHERE conrelid = to_regclass(%s) AND contype = 'f' AND conparentid = 0 AND convalidated AND {_HAS_PLAIN_COLUMNS}
       AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
@@ -41,21 +33,12 @@ _CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
 
 @dataclass(frozen=True, slots=True)
 class OutgoingKey:
-    """A foreign key from a table's `columns` to the `referenced` columns of the table `target`.
-
-    Attributes:
-        set_columns: The columns that ON DELETE SET NULL or SET DEFAULT changes.
-        is_action_certain: Whether `on_delete` certainly applies if the referenced row is missing. False if that row's
-            key may have been updated instead, which has a different action.
-    """
+    """A foreign key from a table's `columns` to the `referenced` columns of the table `target`."""
 
     name: str
     target: str
     columns: list[str]
     referenced: list[str]
-    on_delete: str
-    set_columns: list[str]
-    is_action_certain: bool
 
     def orphan_condition(self, alias: str) -> sql.Composed:
         """Return an SQL condition that selects the rows whose foreign key refers to a row that does not exist."""

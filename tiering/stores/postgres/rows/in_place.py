@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import fetch, fetch_value, identifier
+from tiering.stores.postgres.moved_keys.index import AGE, KeyRecorder
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.move_when import condition_settings, may_move_condition, waits_condition
@@ -131,15 +132,21 @@ def select_rows(
     )
 
 
-def delete_rows(connection: Connection, dataset: Dataset, unit: Unit) -> str:
-    """Delete the rows that a move of this unit takes, and return the stamp of the deleted versions."""
+def delete_rows(connection: Connection, dataset: Dataset, unit: Unit, recorder: KeyRecorder | None) -> str:
+    """Delete the rows that a move of this unit takes, record their keys, and return the stamp of their versions."""
+    returned: sql.Composable = sql.SQL("")
+    record: sql.Composable = sql.NULL
+    if recorder:
+        returned = sql.SQL(", {}, {} AS keys").format(AGE, recorder.keys)
+        record = recorder.record(keys=sql.SQL("keys"))
     # The default `work_mem` would spill the hashes to a temporary file.
     statement = sql.SQL(
-        """SET LOCAL work_mem = '32MB';
-           WITH deleted AS (DELETE FROM ONLY {} WHERE {} RETURNING {} AS v) SELECT count(*), sum(v) FROM deleted"""
-    ).format(identifier(dataset.table), _movable_rows(dataset, unit), _VERSION)
+        """SET LOCAL work_mem = '64MB';
+           WITH deleted AS (DELETE FROM ONLY {} WHERE {} RETURNING {} AS v{})
+           SELECT count(*), sum(v), {} FROM deleted"""
+    ).format(identifier(dataset.table), _movable_rows(dataset, unit), _VERSION, returned, record)
     with condition_settings(connection, dataset):
-        [(row_count, versions)] = fetch(connection, statement)
+        [(row_count, versions, _)] = fetch(connection, statement)
     return _stamp(connection, dataset, row_count, int(versions or 0))
 
 

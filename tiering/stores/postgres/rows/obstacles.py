@@ -14,6 +14,8 @@ from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.links import drop_constraints_hint, list_links
 from tiering.stores.postgres.rows.random_keys import find_random_key_obstacles
 
+UNINDEXED_KEY = "unindexed_key"
+
 
 def find_key_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     """Yield the problems with one table's keys and indexes that affect moving its rows.
@@ -118,7 +120,11 @@ def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obsta
             "Set `key` to the primary key in the policy file, create such an index, or write `append_only: true` "
             "instead of `key`."
         )
-        yield Obstacle(cause, remedy, bool(dataset.parent))
+        if dataset.parent:
+            yield Obstacle(cause, remedy)
+        elif UNINDEXED_KEY not in dataset.acknowledge:
+            remedy += f" If no key ever repeats, add `acknowledge: [{UNINDEXED_KEY}]` to the dataset {dataset.name}."
+            yield Obstacle(cause, remedy, name=UNINDEXED_KEY)
 
 
 def _create_index_hint(table: str, columns: Sequence[str]) -> str:

@@ -20,6 +20,8 @@ from tiering.model import Dataset
 from tiering.policy.inventory import SKIP_TRIGGER
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.moved_keys.index import AGE, KeyRecorder
+from tiering.stores.postgres.owner_triggers import without_insert_triggers
 from tiering.stores.postgres.rows.casts import ColumnCast, find_casts
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
@@ -41,6 +43,8 @@ class TransferTable:
         defaults: The default expression of each column that was added with a volatile default after the rows left.
         reference: The foreign key to the parent table, or None for the topmost table.
         casts: The cast for each column whose type differs between `holding_table` and `table`.
+        recorder: Adds the keys of the rows that leave to the index of moved keys.
+        has_xmin: Whether a DELETE can return the system column `xmin`, which it cannot from a compressed chunk.
     """
 
     dataset: Dataset
@@ -51,6 +55,8 @@ class TransferTable:
     defaults: Mapping[str, str]
     reference: ForeignKey | None
     casts: Mapping[str, ColumnCast]
+    recorder: KeyRecorder | None = None
+    has_xmin: bool = True
 
 
 def same_row_hint(dataset: Dataset) -> str:
@@ -134,19 +140,28 @@ def move_rows_out(
     with the same key, which requires a unique index.
     """
     first = members[0]
-    delete = sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)")
-    steps = [delete.format(_cte_name("taken", first.dataset), identifier(first.table), where)]
+    delete = sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *{})")
+    age = sql.SQL(", ") + AGE if first.recorder and first.has_xmin else sql.SQL("")
+    steps = [delete.format(_cte_name("taken", first.dataset), identifier(first.table), where, age)]
     for member in members[1:]:
         child = member.dataset
         inherited = list(member.dataset.inherited)
         parent_columns = [
             sql.SQL("p.{} AS {}").format(*map(sql.Identifier, (_parent_column(child, n), n))) for n in inherited
         ]
-        steps.append(_delete_children_cte(member, member.table, sql.SQL(", ").join([sql.SQL("c.*"), *parent_columns])))
+        returned = [sql.SQL('c.*, age(c.xmin) AS "tiering age"'), *parent_columns]
+        steps.append(_delete_children_cte(member, member.table, sql.SQL(", ").join(returned)))
         upsert = _store_rows_statement(member, [*member.columns, *inherited], replaces=not child.append_only)
         steps.append(sql.SQL("{} AS ({})").format(_cte_name("kept", child), upsert))
     insert = _store_rows_statement(first, first.columns, replaces=replaces)
-    return execute(connection, sql.SQL("WITH {} {}").format(sql.SQL(", ").join(steps), insert))
+    steps.append(sql.SQL("{} AS ({})").format(_cte_name("kept", first.dataset), insert))
+    results = [sql.SQL("(SELECT count(*) FROM {})").format(_cte_name("taken", first.dataset))]
+    for member in members:
+        if member.recorder:
+            record = member.recorder.record(has_age=member.has_xmin)
+            results.append(sql.SQL("(SELECT {} FROM {})").format(record, _cte_name("taken", member.dataset)))
+    statement = sql.SQL("WITH {} SELECT {}").format(sql.SQL(", ").join(steps), sql.SQL(", ").join(results))
+    return int(fetch_value(connection, statement))
 
 
 def delete_with_children(connection: Connection, dataset: Dataset, where: sql.Composable) -> int:
@@ -252,8 +267,8 @@ def move_rows_back(
         steps.append(_delete_children_cte(member, member.holding_table, sql.SQL("c.*"), [member.dataset.time_column]))
         steps.append(_insert_ctes(member, True))
 
-    # A BEFORE INSERT trigger can change or skip a row without an error, so the stored rows are compared with the
-    # returning ones. They are hashed first, because EXCEPT keeps its rows in memory, however long they are.
+    # A trigger that cannot be disabled can change or skip a row, so the stored rows are compared with the returning
+    # ones. They are hashed first, because EXCEPT keeps its rows in memory, however long they are.
     digests = "SELECT sha256(textsend(ROW(r.*)::text)) FROM {} r"
     difference = sql.SQL(f"EXISTS ({digests} EXCEPT ALL {digests})")
     tests = [difference.format(_cte_name("due", part.dataset), _cte_name("stored", part.dataset)) for part in members]
@@ -265,7 +280,10 @@ def move_rows_back(
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tiering.moving = 'on'")
     needs_utc = any(cast.needs_utc_session for part in members for cast in part.casts.values())
     try:
-        with nullcontext() if needs_utc else database_times(connection):
+        with (
+            without_insert_triggers(connection, [member.table for member in members]),
+            nullcontext() if needs_utc else database_times(connection),
+        ):
             [(mismatches, count)] = fetch(connection, statement)
     except (psycopg2.IntegrityError, psycopg2.errors.RaiseException) as exc:
         # The detail quotes values. It would reach the ledger and the logs, where no erasure can follow it.
