@@ -205,6 +205,9 @@ def test_one_of_two_postgresql_databases_is_restored(apart, restored):
 @pytest.mark.slow
 @of_news
 def test_a_correction_outlives_a_restore_of_the_warm_mongodb(apart):
+    policy = apart.directory / "deployments" / "policies.yaml"
+    policy.write_text(policy.read_text().replace("late: accept", "late: replace"))
+    apart.ok("install")
     apart.add_articles(NOW, 1)
     apart.add_articles(days_ago(20), 3)
     apart.move("news", "hot-to-warm")
