@@ -40,7 +40,7 @@ def test_the_next_run_resumes_autovacuum_for_rows_that_did_not_reach_the_lake(op
 @pytest.mark.slow
 def test_quarantined_rows_that_cannot_return_get_autovacuum_at_once(open_shop):
     shop = open_shop(PARENT_AND_CHILD, "UPDATE orders SET total = -1 WHERE id = 5")
-    shop.policy = shop.policy.replace(*NO_WARM_TIER)
+    shop.policy = shop.policy.replace(*NO_WARM_TIER).replace("subject: buyer", "acknowledge: [orders_total_check]")
     require_positive(shop, "orders", "total")
     shop.own("ALTER TABLE orders ADD CHECK (total >= 0) NOT VALID")
     assert shop.tiering("run", "to-cold", "--dataset", "orders", "--at", NOW).code == 3
