@@ -40,6 +40,7 @@ from benchmarks.growth import documents as hourly
 from benchmarks.growth import history, lake, many, persons, platform, queries, recent, upkeep
 from benchmarks.moves import (
     compression,
+    constraints,
     documents,
     erase,
     export,
@@ -90,6 +91,7 @@ GROUPS = tuple(
         space,
         footprint_speed,
         owner_load,
+        constraints,
         update,
         pgbackrest,
     )
