@@ -61,6 +61,7 @@ def test_a_flow_deletes_the_moved_rows_of_a_deleted_customer(prefect, fresh_sett
     with shop.entered():
         assert hot_to_warm(dataset="orders", at=NOW).count == 3
         shop.both("DELETE FROM customers WHERE id = 7")
-        assert shop.tiering("query", "SELECT count(*) FROM orders").code == 1
+        shop.assert_same_answer(*FAMILY)
         hot_to_warm(dataset="orders", at=NOW)
+    assert shop.sql("TABLE tiering.key_cascade") == []
     shop.assert_same_answer(*FAMILY)

@@ -1,7 +1,7 @@
 """Delete the moved rows that refer to a row which the application has deleted (`cascade` in the policy).
 
-The trigger on the referenced table only records the deleted key, together with unfinished work, so that reads do not
-return those rows. Each run then deletes them like `tiering delete`, before any other row moves.
+The trigger on the referenced table only records the deleted key, and reads then leave those rows out. Each run
+deletes them like `tiering delete`, before any other row moves.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tiering.lifecycle import read_holds
 from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset
 from tiering.model.text import plural
-from tiering.model.unfinished import UnfinishedWork, WorkKind
+from tiering.model.unfinished import Staleness, UnfinishedWork, WorkKind
 from tiering.query import quote_identifier, quote_literal
 from tiering.stores.ledger.unfinished import close_work
 from tiering.stores.opening import Stores
@@ -38,6 +38,7 @@ def apply_cascades(stores: Stores, dataset: Dataset, now: datetime, actor: str) 
     """
     with stores.hot.transaction("list the cascades of", dataset.name, read_only=True) as connection:
         cascades = list_cascades(connection, dataset)
+    stores = stores.tolerating(dataset, Staleness.CASCADE)
     messages = []
     for batch in batched(cascades, CASCADES_PER_DELETE, strict=False):
         try:

@@ -5,6 +5,7 @@ A hint is ignored unless DuckDB and PostgreSQL compare its values in the same wa
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -32,6 +33,21 @@ def bind_hints(dataset: Dataset, hints: Sequence[Hint], columns: Mapping[int, Co
             for operator, values in _list_comparisons(dataset, hint, column):
                 filters.append(BoundFilter(column.name, operator, values))
     return filters
+
+
+def bind_lookup(dataset: Dataset, hint: Hint, column: Column) -> BoundFilter | None:
+    """Return a filter with every value that can meet an equality, or None if the hint is not one."""
+    if hint.operator != "=" or column.name == dataset.time_column:
+        return None
+    filters = bind_hints(dataset, [hint], {hint.field_id: column})
+    if len(filters) == 1:
+        return filters[0]
+    if filters and column.pg_type == "text":  # a comparison with char(n) would cast the constant, not the column
+        return BoundFilter(column.name, "=", hint.texts)
+    if filters and (length := re.fullmatch(r"character varying\((\d{1,3})\)", column.pg_type)):
+        text = hint.texts[0].rstrip(" ")
+        return BoundFilter(column.name, "=", tuple(map(text.ljust, range(len(text), int(length[1]) + 1))))
+    return None
 
 
 def _list_comparisons(dataset: Dataset, hint: Hint, column: Column) -> list[tuple[str, tuple[object, ...]]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -13,12 +13,13 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lake_service.checks import ServedTable, describe_table, find_units
 from tiering.lake_service.engines import Engine, EnginePool
-from tiering.lake_service.filters import bind_hints, filter_condition, skip_by_time
+from tiering.lake_service.filters import bind_hints, bind_lookup, filter_condition, skip_by_time
 from tiering.lake_service.limits import POLL_SECONDS, Cancellation, ServiceUsage, out_of_memory
+from tiering.lake_service.plan.hints import Hint
 from tiering.lake_service.plan.statements import SliceScan
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.lifecycle.lake import require_all_readable, require_objects_exist
-from tiering.model import Column, Kind
+from tiering.model import Column, Dataset, Kind
 from tiering.model.table_time import time_axis
 from tiering.query import (
     COMPACT_HINT,
@@ -29,6 +30,7 @@ from tiering.query import (
     choose_files,
     exact_member,
     is_missing_file,
+    list_locations_without,
     map_stream_errors,
     quote_identifier,
     read_parquet_call,
@@ -53,6 +55,7 @@ class SliceReader:
         self._engines = engines
         self._cancellation = cancellation
         self._tables: dict[str, ServedTable] = {}
+        self._last_lookup: tuple[object, set[str]] = None, set()
         self._engine: Engine | None = None
         self._worker = ThreadPoolExecutor(1, "lake-reader")
 
@@ -94,6 +97,8 @@ class SliceReader:
             return
         table.require_token(request)
         columns = table.require_columns(stores, {*filter(None, request.field_ids), *(hint.field_id for hint in hints)})
+        lacking = self._list_files_without(table.dataset, hints, columns)
+        request = replace(request, files=tuple(file for file in request.files if file.location not in lacking))
         time = table.dataset.time_column
         time_filters = time_axis(table.dataset).range_filters(request.begin, request.end)
         bounds = [BoundFilter(time, operator, values) for operator, values in time_filters]
@@ -110,6 +115,18 @@ class SliceReader:
             self._usage.count(files=len(files))
             statement = f"SELECT {texts} FROM {read_parquet_call(scan, files, defaults)} WHERE {condition}"
             yield from self._stream(engine, statement, ["VARCHAR" if field else "NULL" for field in request.field_ids])
+
+    def _list_files_without(self, dataset: Dataset, hints: Sequence[Hint], columns: Mapping[int, Column]) -> set[str]:
+        """List the files that the index of moved keys rules out. A query repeats its hints for each of its slices."""
+        lookups = [(columns[hint.field_id], bind_lookup(dataset, hint, columns[hint.field_id])) for hint in hints]
+        wanted = [(column, bound) for column, bound in lookups if bound]
+        if not wanted:
+            return set()
+        if self._last_lookup[0] != (dataset.name, wanted):
+            with self._stores.warm.transaction("read", dataset.name, read_only=True) as connection:
+                listings = [list_locations_without(connection, dataset.name, *lookup) for lookup in wanted]
+            self._last_lookup = (dataset.name, wanted), set().union(*listings)
+        return self._last_lookup[1]
 
     def _choose_units(self, request: SliceScan, scan: TableScan) -> list[UnitRecord]:
         """Return the records of the requested Parquet files that may contain matching rows.

@@ -25,7 +25,9 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.model.hints import RUN_AGAIN_HINT
 from tiering.model.moved_keys import KeySet
 from tiering.model.text import plural
+from tiering.model.unfinished import UnfinishedWork, WorkKind
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.unfinished import close_work, open_work
 from tiering.stores.ledger.units import read_units
 from tiering.stores.ledger.versions import read_key_versions
 from tiering.stores.opening import Stores
@@ -85,20 +87,39 @@ def follow_moved_rows(
 ) -> RebuiltKeys:
     """Bring the keys of some datasets up to date, in all time ranges or in those that start at `begins`.
 
-    A time range that cannot be read now keeps its old keys, and the next run tries again.
+    A time range that cannot be read now keeps its old keys. That is recorded as unfinished work, which raises an alert
+    until a later run has indexed it.
     """
     result = RebuiltKeys()
-    for dataset in _select_guarded(stores, datasets):
-        for moved in _read_ranges(stores, dataset, begins):
-            try:
-                if not moved.is_current:
-                    _rebuild(stores, dataset, moved, result, finds_orphans)
-            except errors.TieringError as exc:
-                log.warning("The keys of %s were not indexed: %s. %s", moved.recorder.unit.name, exc.cause, exc.hint)
-                if isinstance(exc, errors.StoreUnavailable):
-                    break
-        merge_keys(stores, dataset.name)
+    for dataset in (dataset for dataset in datasets if dataset.is_tiered_table):
+        is_complete = not _select_guarded(stores, [dataset]) or _follow(stores, dataset, begins, result, finds_orphans)
+        if is_complete and begins is not None:
+            continue
+        work = UnfinishedWork(WorkKind.KEYS, dataset.name, span=None)
+        with stores.warm.transaction("index the keys of", dataset.name) as connection:
+            if is_complete:
+                close_work(connection, work)
+            else:
+                open_work(connection, work, lock="")
     return result
+
+
+def _follow(
+    stores: Stores, dataset: Dataset, begins: Collection[datetime] | None, result: RebuiltKeys, finds_orphans: bool
+) -> bool:
+    """Rebuild a dataset's outdated key sets, and return whether the rows of all of them could be read."""
+    is_complete = True
+    for moved in _read_ranges(stores, dataset, begins):
+        try:
+            if not moved.is_current:
+                _rebuild(stores, dataset, moved, result, finds_orphans)
+        except errors.TieringError as exc:
+            log.warning("The keys of %s were not indexed: %s. %s", moved.recorder.unit.name, exc.cause, exc.hint)
+            is_complete = False
+            if isinstance(exc, errors.StoreUnavailable):
+                break
+    merge_keys(stores, dataset.name)
+    return is_complete
 
 
 def purge_keys(stores: Stores, datasets: Iterable[Dataset]) -> None:

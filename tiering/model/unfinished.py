@@ -34,6 +34,8 @@ class Staleness(Enum):
     """The table was migrated, and `tiering convert` has not finished."""
     DROP = auto()
     """The table was dropped."""
+    CASCADE = auto()
+    """They refer to a deleted row, and wait for the next run. A read leaves them out instead of failing."""
 
 
 class WorkKind(StrEnum):
@@ -52,6 +54,7 @@ class WorkKind(StrEnum):
     UNDO_EXPIRY = "undo_expiry"
     UNDO_MOVE = "undo_move"
     CASCADE = "cascade"
+    KEYS = "keys"
 
 
 UNDO_KINDS = (WorkKind.UNDO_DELETE, WorkKind.UNDO_EXPIRY, WorkKind.UNDO_MOVE)
@@ -71,7 +74,7 @@ class UnfinishedWork:
         arguments: The arguments of `tiering undo` that select the changes.
         move_ids: The moves that the undo of one time range has selected.
         times: The time zone and date style with which a delete began.
-        span: The times of the rows that the operation adds, removes or changes. None if it only moves rows.
+        span: The times of the rows that the operation adds, removes or changes. None if reads are right meanwhile.
         is_open_update: Whether this is the update or undo that the table's migration state describes.
     """
 
@@ -104,6 +107,7 @@ class UnfinishedWork:
             WorkKind.UNDO_DELETE: f"the undo of a delete from {name} stopped halfway, so only some rows may be back",
             WorkKind.UNDO_EXPIRY: f"the undo of an expiry of {name} stopped halfway, so only some rows may be back",
             WorkKind.CASCADE: f"moved rows of {name} refer to a row that was deleted, and have yet to be deleted too",
+            WorkKind.KEYS: f"some moved rows of {name} could not be read, so its constraints may not cover them",
             WorkKind.UNDO_MOVE: f"an undo of {name} stopped halfway, so only some of its changes may be undone",
         }[self.kind]
 
@@ -134,6 +138,7 @@ class UnfinishedWork:
                 "The next run deletes them, unless they are under a legal hold. To do that now, run "
                 f"`tiering run --dataset {self.dataset}`."
             ),
+            WorkKind.KEYS: "Run `tiering install`, which tries again and says why a time range cannot be read.",
             WorkKind.CONVERSION: f"Run `tiering convert {self.dataset}` to finish the conversion.",
             WorkKind.ERASURE: (
                 "To finish it, run `tiering erase --user ID --reason REASON` for the same person. "

@@ -20,6 +20,7 @@ from .export.values import exact_text as exact_text
 from .export.values import python_values as python_values
 from .export.values import readable_values as readable_values
 from .fetching import retry_after_moves as retry_after_moves
+from .key_ranges import list_locations_without as list_locations_without
 from .key_ranges import may_match as may_match
 from .key_ranges import skip_by_key as skip_by_key
 from .kinds import TableScan as TableScan

@@ -376,11 +376,13 @@ def define_view(
     defaults: ColumnDefaults | None = None,
     *,
     has_newer_versions: bool = True,
+    is_deleted: str = "",
 ) -> None:
     """Create the DuckDB view that combines a dataset's fetched rows and Parquet files, without outdated versions.
 
     If a key occurs more than once, a row that was written after its time range was moved has the highest priority. Next
-    come rows that are being moved, and then warm and cold rows.
+    come rows that are being moved, and then warm and cold rows. Moved rows that meet the condition `is_deleted` are
+    left out.
 
     `files` and `defaults` come from `lake.open_files`. Empty tables are omitted from the view, so call this again after
     loading more rows.
@@ -395,8 +397,12 @@ def define_view(
     warm = quote_identifier(f"{name} warm")
     filled_tables = [t for t in (late, hot, sealed, warm) if engine.execute(f"SELECT 1 FROM {t} LIMIT 1").fetchall()]
     newer_tables = [table for table in (late, sealed) if table in filled_tables and has_newer_versions]
-    tests = _not_shadowed_clause(scan, newer_tables, *scan.superseded_tests(engine))
-    clauses = {sealed: _not_shadowed_clause(scan, [late] if late in newer_tables else []), warm: tests}
+    is_kept = [f"({is_deleted}) IS NOT TRUE"] if is_deleted else []
+    tests = _where([*_not_shadowed_tests(scan, newer_tables, *scan.superseded_tests(engine)), *is_kept])
+    clauses = {sealed: _where([*_not_shadowed_tests(scan, [late] if late in newer_tables else []), *is_kept])}
+    clauses[warm] = tests
+    if scan.dataset.parent:  # rows whose parent has moved wait among the late ones
+        clauses[late] = _where(is_kept)
     # DuckDB would build a hash table of the newer keys even for a place without rows.
     parts = [f"SELECT {select_list} FROM {table} AS r{clauses.get(table, '')}" for table in filled_tables or [hot]]
     if files:
@@ -407,20 +413,23 @@ def define_view(
         engine.execute(f"CREATE OR REPLACE TEMP VIEW {quote_identifier(name)} AS {' UNION ALL '.join(parts)}")
 
 
-def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> str:
-    """Return a WHERE clause that excludes each row (aliased `r`) whose key also occurs in one of `newer_tables`.
+def _where(tests: Sequence[str]) -> str:
+    return f" WHERE {' AND '.join(tests)}" if tests else ""
 
-    The clause uses IN, because DuckDB then streams the rows of `r`. With NOT EXISTS or ANTI JOIN, DuckDB would load the
+
+def _not_shadowed_tests(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> list[str]:
+    """Return conditions that exclude each row (aliased `r`) whose key also occurs in one of `newer_tables`.
+
+    They use IN, because DuckDB then streams the rows of `r`. With NOT EXISTS or ANTI JOIN, DuckDB would load the
     Parquet files into memory, because it wrongly estimates that they have no rows.
     """
     if scan.dataset.append_only or scan.is_piecewise:
-        return ""
+        return []
     key = [_key_expression(scan, name) for name in scan.identity]
     values = ", ".join(key)
     is_complete = " AND ".join(f"{value} IS NOT NULL" for value in key)
     tests = [f"(({values}) IN (SELECT {values} FROM {t} AS r WHERE {is_complete})) IS NOT TRUE" for t in newer_tables]
-    tests += other_tests
-    return f" WHERE {' AND '.join(tests)}" if tests else ""
+    return [*tests, *other_tests]
 
 
 def _key_expression(scan: DatasetScan, name: str) -> str:

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from tiering.model import Tier
 from tiering.query.engine import DatasetScan
-from tiering.query.key_ranges import skip_by_key
+from tiering.query.key_ranges import skip_by_index, skip_by_key
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.opening import Stores
 
@@ -80,7 +80,9 @@ def describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
         totals = Counter(record.tier for record in records)
         in_range = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
         with stores.warm.transaction("explain", scan.dataset.name, read_only=True) as connection:
-            matches = Counter(record.tier for record in skip_by_key(connection, scan, in_range))
+            matches = Counter(
+                record.tier for record in skip_by_key(connection, scan, skip_by_index(connection, scan, in_range))
+            )
         yield "  Units: " + ", ".join(f"{matches[tier]} of {totals[tier]} {tier}" for tier in (Tier.WARM, Tier.COLD))
 
 

@@ -39,35 +39,38 @@ def skip_by_key(connection: Connection, scan: DatasetScan, cold: list[UnitRecord
         if cold and column and (values := _comparable_values(column, bound)):
             ranges = read_key_ranges(connection, cold, column.field_id)
             cold = [record for record in cold if may_match(bound.operator, values, ranges.get(record.location))]
-    for bound in (*scan.bounds, *scan.value_bounds):
-        column = columns.get(bound.column)
-        if len(cold) > 1 and column and bound.operator == "=" and (values := _comparable_values(column, bound)):
-            cold = _skip_by_index(connection, column, values, cold)
     return cold
 
 
-def _skip_by_index(
-    connection: Connection, column: Column, values: list[Any], cold: list[UnitRecord]
-) -> list[UnitRecord]:
-    """Leave out the time ranges whose keys are indexed, and do not include these values of a guarded column."""
-    name = cold[0].unit.dataset
+def skip_by_index(connection: Connection, scan: DatasetScan, records: list[UnitRecord]) -> list[UnitRecord]:
+    """Leave out the warm and cold time ranges that lack the values which a query selects from a guarded column."""
+    columns = {column.name: column for column in scan.columns if column.name != scan.dataset.time_column}
+    for bound in (*scan.bounds, *scan.value_bounds):
+        if records and bound.column in columns and bound.operator == "=":
+            lacking = list_locations_without(connection, scan.dataset.name, columns[bound.column], bound)
+            records = [record for record in records if record.location not in lacking]
+    return records
+
+
+def list_locations_without(connection: Connection, name: str, column: Column, bound: BoundFilter) -> set[str]:
+    """List the files and tables of a dataset that have none of a filter's values, according to the index."""
+    values = _comparable_values(column, bound)
     pg_type, value_type = _LOOKUP_TYPES.get(column.kind, ("", None))
-    if any(type(value) is not value_type for value in values) or not has_guards(connection, name):
-        return cold
+    if not values or any(type(value) is not value_type for value in values) or not has_guards(connection, name):
+        return set()
     if value_type is int and not -(1 << 63) <= values[0] <= values[-1] < 1 << 63:
-        return cold
+        return set()
     lacking_sets = list_sets_without(connection, name, column.field_id, values, pg_type)
     if not lacking_sets:
-        return cold
-    # The caller may have listed its files in an earlier snapshot, so each must still be the current one.
-    current = {record.location for record in read_units(connection, name, fingerprints=False)}
+        return set()
+    # The index may lag behind a change of the rows.
+    records = read_units(connection, name, fingerprints=False)
     versions = read_key_versions(connection, name, None)
-    kept = []
-    for record in cold:
-        expected = versions.get(record.unit.begin, ""), record.row_count
-        if record.location not in current or lacking_sets.get(record.unit.begin) != expected:
-            kept.append(record)
-    return kept
+    return {
+        record.location
+        for record in records
+        if lacking_sets.get(record.unit.begin) == (versions.get(record.unit.begin, ""), record.row_count)
+    }
 
 
 def may_match(operator: str, values: Sequence[Any], extremes: Sequence[Any] | None) -> bool:

@@ -16,6 +16,7 @@ from tiering.lifecycle.schema import read_layout
 from tiering.model import Column, Dataset, Kind
 from tiering.model.kinds import select_by_kind
 from tiering.query import tables
+from tiering.query.cascades import load_remaining_rows
 from tiering.query.defaults import lake_defaults
 from tiering.query.engine import (
     BoundFilter,
@@ -49,7 +50,7 @@ class TableScan(DatasetScan):
 
         Raises NotFound if a table was renamed or rewritten after `snapshot` was taken.
         """
-        return tables.load_rows(engine, stores, snapshot, self, progress)
+        return load_remaining_rows(engine, stores, snapshot, self, progress)
 
     @override
     def find_summary(self, select: Node) -> AggregateSummary | None:

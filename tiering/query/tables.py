@@ -22,7 +22,7 @@ from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import require_known_values
 from tiering.query.engine import DatasetScan, Progress, define_view
-from tiering.query.key_ranges import skip_by_key
+from tiering.query.key_ranges import skip_by_index, skip_by_key
 from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
 from tiering.query.staging import fill_table
@@ -83,11 +83,15 @@ class ScannedUnits:
         begins: The start of each time range.
         cold: The time ranges that must be read from Parquet files.
         has_newer_versions: Whether some fetched rows may replace older versions with the same key.
+        is_deleted: A DuckDB condition for the moved rows that refer to a deleted row, if there are any (cascades.py).
+        widened_scan: The scan with that condition's columns.
     """
 
     begins: list[datetime]
     cold: list[UnitRecord]
     has_newer_versions: bool = False
+    is_deleted: str = ""
+    widened_scan: DatasetScan | None = None
 
 
 @contextmanager
@@ -144,12 +148,13 @@ def load_rows(
     hiding_rows += reader.fill(reader.read_rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
     catalog.require_not_replaced(hot, [*choice.hot, *leaving_tables])
     matching_records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
+    begins = choice.attached_begins + [record.unit.begin for record in matching_records]
+    matching_records = skip_by_index(warm, scan, matching_records)
     warm_records = [record for record in matching_records if record.tier is Tier.WARM]
     reader = replace(reader, connection=warm, database=stores.warm, place="warm")
     _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
     partitions.require_not_rewritten(warm, [record.location for record in warm_records])
     cold = [record for record in matching_records if record.tier is Tier.COLD]
-    begins = choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]]
     return ScannedUnits(begins, skip_by_key(warm, scan, cold), has_newer_versions=hiding_rows > 0)
 
 
@@ -169,9 +174,11 @@ def add_cold_units(
 ) -> None:
     """Create a dataset's DuckDB view, which combines the rows loaded from PostgreSQL with the Parquet files on S3."""
     cold = units.cold
+    scan = units.widened_scan or scan
     if scan.now:
         require_all_readable(stores, cold, scan.now)
-    define_view(engine, scan, *open_files(engine, stores, scan, cold), has_newer_versions=units.has_newer_versions)
+    files, defaults = open_files(engine, stores, scan, cold)
+    define_view(engine, scan, files, defaults, has_newer_versions=units.has_newer_versions, is_deleted=units.is_deleted)
     require_known_values(engine, stores, scan)
     progress("cold files", len(cold))
 

@@ -97,6 +97,12 @@ BEGIN
     RETURN coalesce(agreed, '{}');
 END $body$;
 
+-- Whether a key that was found in these time ranges may belong to a row that reads no longer return.
+CREATE OR REPLACE FUNCTION tiering.may_be_deleted(of_guard integer, ranges tstzmultirange) RETURNS boolean
+LANGUAGE sql STABLE
+RETURN EXISTS (SELECT FROM tiering.key_guard g JOIN tiering.key_cascade c ON c.dataset = g.root
+               WHERE g.id = of_guard AND tstzrange(begin_at, end_at) && ranges);
+
 -- Whether an INSERT skips a row, because it says DO NOTHING about a key that a moved row has. `context` is the
 -- trigger's, without its own line. The writer could change the cached verdict, but that only skips rows of its own.
 CREATE OR REPLACE FUNCTION tiering.skips_row(of_dataset text, of_table oid, context text, new anyelement) RETURNS boolean
@@ -107,6 +113,7 @@ DECLARE
     indexes text := current_setting(setting, true);
     index   record;
     key     bigint;
+    ranges  tstzmultirange;
 BEGIN
     IF tiering.has_no_keys(of_dataset) THEN
         RETURN false;
@@ -117,7 +124,9 @@ BEGIN
     FOR index IN SELECT * FROM tiering.list_keys(of_dataset, of_table)
                  WHERE guard IS NOT NULL AND object_id = ANY (substr(indexes, length(stamp) + 1)::oid[]) LOOP
         EXECUTE 'SELECT ' || index.checked_key INTO key USING new;
-        IF key IS NOT NULL AND tiering.find_moved(of_dataset, index.guard, key, index.equality, new) <> '{}' THEN
+        CONTINUE WHEN key IS NULL;
+        ranges := tiering.find_moved(of_dataset, index.guard, key, index.equality, new);
+        IF ranges <> '{}' AND NOT tiering.may_be_deleted(index.guard, ranges) THEN
             RETURN true;
         END IF;
     END LOOP;
@@ -138,7 +147,7 @@ BEGIN
     IF tiering.has_no_keys(of_dataset) THEN
         RETURN;
     END IF;
-    FOR index IN SELECT k.*, root, time_sql, replaces FROM tiering.list_keys(of_dataset, of_table) k
+    FOR index IN SELECT k.*, root, time_sql, replaces, has_key FROM tiering.list_keys(of_dataset, of_table) k
                  JOIN tiering.key_guard g ON g.id = k.guard WHERE k.kind = 'u' ORDER BY k.object_id LOOP
         EXECUTE 'SELECT ' || index.checked_key INTO key USING new;
         IF is_update THEN
@@ -158,7 +167,9 @@ BEGIN
             CONTINUE;
         END IF;
         -- A row replaces one with the same key and time. The merge stops at another duplicate in the same time range.
-        IF mode IS DISTINCT FROM 'refuse' AND (mode = 'replace' OR index.replaces OR current_setting('tiering.late', true) = 'upsert') THEN
+        -- Nobody has asked for that risk in the client's buffered upserts.
+        IF mode IS DISTINCT FROM 'refuse' AND (mode = 'replace' OR index.replaces
+                                               OR index.has_key AND current_setting('tiering.late', true) = 'upsert') THEN
             EXECUTE format('SELECT %s FROM (SELECT ($1).*) AS new', coalesce(index.time_sql || ' <@ $2', 'true'))
             INTO is_true USING new, ranges;
             CONTINUE WHEN is_true;
@@ -168,8 +179,10 @@ BEGIN
                 SCHEMA = (SELECT nspname FROM pg_namespace n JOIN pg_class c ON n.oid = relnamespace WHERE c.oid = of_table),
                 TABLE = (SELECT relname FROM pg_class WHERE oid = of_table),
                 DETAIL = format('A row with the same key (%s) has been moved out of the table.', array_to_string(index.parts, ', ')),
-                HINT = CASE index.root
-                    WHEN of_dataset THEN format('To change that row, run `tiering update %s --set ASSIGNMENTS --where CONDITION`.', of_dataset)
+                HINT = CASE
+                    WHEN tiering.may_be_deleted(index.guard, ranges)
+                        THEN format('That row may be waiting to be deleted. Run `tiering run --dataset %s`, and try again.', index.root)
+                    WHEN index.root = of_dataset THEN format('To change that row, run `tiering update %s --set ASSIGNMENTS --where CONDITION`.', of_dataset)
                     ELSE format('To change that row, first bring it back with `tiering untier %s`.', index.root) END;
     END LOOP;
 END $body$;
@@ -221,8 +234,7 @@ BEGIN
         SELECT guarded.dataset, of_guard, reference.columns, array_agg(to_jsonb(old) ->> name ORDER BY place), lower(ranges), upper(ranges)
         FROM unnest(reference.checked_columns) WITH ORDINALITY AS u (name, place) RETURNING id INTO number;
         INSERT INTO tiering.table_evidence VALUES (format('%s/cascade %s', guarded.dataset, number), 1, jsonb_build_object(
-            'kind', 'cascade', 'number', number, 'lock', '', 'span', jsonb_build_array(lower(ranges), upper(ranges)),
-            'remedy', format('Otherwise run `tiering run --dataset %s`.', guarded.dataset)), '[]');
+            'kind', 'cascade', 'number', number, 'lock', '', 'span', NULL, 'columns', reference.columns), '[]');
         RETURN;
     END IF;
     RAISE EXCEPTION 'update or delete on table "%" violates foreign key constraint "%" on table "%"',

@@ -17,6 +17,7 @@ CREATE TABLE IF NOT EXISTS tiering.key_guard (
     field_id   integer,              -- its only column, if reads can use it for lookups
     time_sql   text,                 -- the time of the row `new`; null for a child table
     replaces   boolean NOT NULL,     -- a new row may replace a moved row
+    has_key    boolean NOT NULL,     -- it includes the dataset's key and time, so an equal row is the same row
     cascades   boolean NOT NULL,
     dead_count bigint  NOT NULL DEFAULT 0   -- the rows of dropped key sets whose keys are still in blocks
 );

@@ -3,6 +3,7 @@
 import subprocess
 import uuid
 from contextlib import closing
+from datetime import UTC, datetime
 
 import psycopg2
 import pytest
@@ -12,6 +13,7 @@ from alembic.operations import Operations
 
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
+from tiering.access import open_sync_access
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.stores.postgres.moved_keys import index
 
@@ -157,27 +159,17 @@ def test_a_row_that_moved_rows_refer_to_stays(open_shop, change):
     assert shop.sql("SELECT count(*) FROM tiering.key_block") == [(0,)]
 
 
-def test_with_cascade_an_account_is_deleted_and_its_successor_inherits_nothing(open_shop):
-    shop = open_shop(
-        PARENT_AND_CHILD,
-        f"DROP TABLE IF EXISTS notes; {CASCADING}{ONLY_MOVED}",
-        ("subject: buyer", "cascade: [customer]"),
-    )
-    shop.move("orders", *COLD)
-    shop.both(f"""DELETE FROM customers WHERE id IN (7, 8); INSERT INTO customers VALUES (7);
-                  {ORDER} (9000, 'new', 7, 1, '2025-01-20')""")
-    for command in (("query", "SELECT count(*) FROM items"), ("untier", "orders")):
-        refusal = shop.tiering(*command)
-        assert refusal.code == 1
-        assert "tiering run --dataset orders" in refusal.err
-
-    shop.ok("hold", "place", "orders", "--reason", "audit")
-    assert "legal hold" in shop.run("orders", "warm-to-cold").err
-    shop.ok("hold", "lift", "orders", "--reason", "over")
-    assert "120 moved rows" in shop.ok("run", "--dataset", "orders", "--at", NOW).err
-    shop.assert_same_answer(*PARENT_AND_CHILD)
-    shop.ok("untier", "orders")
-    shop.assert_all_in_place(*PARENT_AND_CHILD)
+def test_a_buffered_write_cannot_double_a_moved_row(open_shop):
+    shop = open_shop(EVENTS)
+    shop.move("events", *COLD)
+    at = datetime(2025, 1, 20, tzinfo=UTC)
+    with shop.entered(), open_sync_access() as client:
+        client.write("events", [{"id": key, "n": 0, "at": at} for key in (7, 9000)], mode="analytical", budget=60)
+        assert not client.flush(60)
+        [rejected] = client.rejected()
+    assert "events_pkey" in str(rejected)
+    shop.twin("INSERT INTO events VALUES (9000, 0, '2025-01-20Z')")
+    shop.assert_same_answer("events")
 
 
 def test_the_keys_follow_updates_expiry_undo_and_erasures(open_shop):
@@ -213,6 +205,22 @@ def test_fsck_finds_lost_keys_and_install_rebuilds_them(open_shop):
     shop.ok("install", "--rebuild-keys")
     shop.ok("fsck", "--deep", "--at", NOW)
     assert_like_twin(shop, "INSERT INTO events VALUES (1000, 0, now())")
+
+
+def test_moved_rows_that_a_new_index_cannot_cover_are_a_problem_until_it_does(open_shop):
+    shop = open_shop(EVENTS)
+    shop.move("events", *COLD)
+    shop.both("ALTER TABLE events ADD UNIQUE (n)")
+    [(location,)] = shop.sql("SELECT location FROM tiering.unit")
+    shop.sql("UPDATE tiering.unit SET location = location || '.missing'")
+    shop.tiering("install")
+    report = shop.tiering("doctor", "--json")
+    assert report.code != 0
+    assert "its constraints may not cover them" in report.out
+    shop.sql("UPDATE tiering.unit SET location = %s", (location,))
+    shop.ok("install")
+    assert "may not cover" not in shop.tiering("doctor", "--json").out
+    assert_like_twin(shop, "INSERT INTO events VALUES (-1, 7, now())")
 
 
 def test_install_guards_rows_that_moved_earlier_and_reports_their_violations(open_shop):
@@ -335,25 +343,6 @@ def test_what_cannot_be_protected_pauses_the_moves(open_shop, change, name):
     assert shop.count("events") == 1
 
 
-def test_a_lookup_by_a_unique_value_reads_one_file(open_shop):
-    change = """ALTER TABLE events ADD ref uuid UNIQUE; DELETE FROM events WHERE id > 240;
-                UPDATE events SET ref = md5(id::text)::uuid,
-                                  at = timestamptz '2025-01-01Z' + id % 12 * interval '1 day' WHERE id > 0"""
-    shop = open_shop(EVENTS, change, ("key: [id], unit: 1mo}", "key: [id], unit: 1d}"))
-    shop.move("events", *COLD)
-    for key in shop.lake_keys():
-        if key.endswith(".parquet") and "2025" in key and "20250106" not in key and "2025-01-06" not in key:
-            shop.destroy_object(key)
-    assert shop.tiering("query", "SELECT sum(n) FROM events").code == 1
-    [(ref,)] = shop.twin("SELECT ref::text FROM events WHERE id = 101")
-    for condition in ("id = 101", f"ref = '{ref}'"):
-        assert shop.query(f"SELECT n FROM events WHERE {condition}") == [(101,)]
-    shop.ok("update", "events", "--set", "n = 0", "--where", f"ref = '{ref}'")
-    assert shop.ok("delete", "events", "--where", f"ref = '{ref}'", "--json").json["row_count"] == 1
-    [(run_count,)] = shop.sql("SELECT max(n) FROM (SELECT count(*) AS n FROM tiering.key_run GROUP BY guard) runs")
-    assert run_count <= 4
-
-
 def test_alembic_migrations_pass_and_a_dump_restores_with_its_guards(open_shop):
     shop = open_shop(ORDERS, ONLY_MOVED)
     shop.move("orders", *COLD)
@@ -429,9 +418,3 @@ def test_a_rebuild_keeps_a_set_to_which_a_move_has_added_keys(open_shop):
     with shop.uncommitted("SELECT") as connection:
         assert not index.replace_sets(connection, "events", key_sets, 0, 0)
     assert_like_twin(shop, "INSERT INTO events VALUES (5000, 0, now())")
-
-
-def test_cascade_is_refused_with_two_databases(open_shop):
-    shop = open_shop(ORDERS, "", ("subject: buyer", "cascade: [customer]"), two_databases=True)
-    assert "one database" in shop.run("orders").err
-    assert shop.count("orders") == 610

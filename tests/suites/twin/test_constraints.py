@@ -60,12 +60,13 @@ def attempt(cursor, schema, statement):
         return exc.pgcode
 
 
-def write_both(connection, random, layout, counts, *, is_moving):
+def write_both(connection, random, layout, counts, *, is_exact):
+    """With `is_exact`, neither a move nor a waiting cascade excuses an error for a new row or for DO NOTHING."""
     statement, is_new = draw_write(random, layout)
     connection.set_session(isolation_level=random.choice(("READ COMMITTED", "REPEATABLE READ")))
     cursor = connection.cursor()
     expected = attempt(cursor, "twin", statement)
-    cursor.execute("SELECT pg_sleep(%s)", (random.choice((0, 0, 0.05)) if is_moving else 0,))  # so that a snapshot ages
+    cursor.execute("SELECT pg_sleep(%s)", (0 if is_exact else random.choice((0, 0, 0.05)),))  # so that a snapshot ages
     actual = attempt(cursor, "Shop", statement)
     if actual == expected:
         connection.commit()
@@ -74,17 +75,19 @@ def write_both(connection, random, layout, counts, *, is_moving):
     connection.rollback()
     assert isinstance(actual, str), (statement, actual, expected)
     assert actual in BEYOND_THE_TWIN, (statement, actual, expected)
-    assert is_moving or not (is_new or ("NOTHING" in statement and expected == [])), (statement, actual, expected)
+    assert not is_exact or not (is_new or ("NOTHING" in statement and expected == [])), (statement, actual, expected)
     counts[f"refused with {actual}"] += 1
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ["batches", "in place", "partitions"])
+@pytest.mark.parametrize("route", ["batches", "in place", "partitions", "cascade"])
 def test_a_write_ends_as_in_the_twin_or_changes_nothing(route, fresh_settings, tmp_path):
     random = Random(f"{route} {choose_seed()}")
     layout = "partitions" if route == "partitions" else "rows"
     shop = OrdersInstallation.configured(without_mongo(fresh_settings), tmp_path)
-    columns = f"id int, ref text, customer int REFERENCES customers {random.choice(ACTIONS)}, total int, at timestamptz"
+    cascades = route == "cascade"
+    action = ACTIONS[0] if cascades else random.choice(ACTIONS)
+    columns = f"id int, ref text, customer int REFERENCES customers {action}, total int, at timestamptz"
     shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
     shop.both(f"""CREATE TABLE customers (id int PRIMARY KEY); INSERT INTO customers SELECT generate_series(1, 600);
                   {TABLES[layout].format(columns=columns)};
@@ -92,6 +95,8 @@ def test_a_write_ends_as_in_the_twin_or_changes_nothing(route, fresh_settings, t
                   FROM generate_series(1, {ROW_COUNT}) n""")
     key = "id, at" if layout == "partitions" else "id"
     keys = "route: prefer_in_place" if route == "in place" else "overrides: {hot_to_warm: 3mo}"
+    if cascades:
+        keys += ", cascade: [customer]"
     shop.policy = f"""
 shop: {{warm_to_cold: 6mo, retention: 10y}}
 datasets:
@@ -104,20 +109,26 @@ datasets:
         shop.ok("run", "to-cold", "--dataset", "orders", "--at", "2025-08-15T00:00:00Z")
         assert count_exports(shop) == 1
 
+    everything = "SELECT id, ref, customer, total FROM orders ORDER BY id, at"
     counts = Counter()
     with closing(psycopg2.connect(shop.setting("hot_pg_url"))) as connection, ThreadPoolExecutor(1) as pool:
         for command in (run, run, ("untier", "orders", "--from", "2025-02-01", "--to", "2025-03-01")):
             running = pool.submit(shop.tiering, *command)
             while not running.done():
-                write_both(connection, random, layout, counts, is_moving=True)
+                write_both(connection, random, layout, counts, is_exact=False)
             # The writes may have held locks, or have looked like a migration.
             if running.result().code:
+                if cascades:
+                    shop.ok(*run)
                 shop.ok(*command)
             for _ in range(150):
-                write_both(connection, random, layout, counts, is_moving=False)
+                write_both(connection, random, layout, counts, is_exact=not cascades)
+            if cascades:
+                assert shop.query(everything) == shop.twin(everything)
     print(dict(counts))
     assert {"refused by both", "skipped by both", "same result", "refused with 23505"} <= counts.keys()
-    everything = "SELECT id, ref, customer, total FROM orders ORDER BY id, at"
+    if cascades:
+        shop.ok(*run)
     assert shop.query(everything) == shop.twin(everything)
     shop.ok("fsck", "--deep", "--at", NOW)
     shop.ok("untier", "orders")

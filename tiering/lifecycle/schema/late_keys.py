@@ -53,7 +53,7 @@ def warm_row_condition(
     ends = [sql.SQL("({})").format(newest_value_query(dataset, identifier(table))) for table in waiting_tables(helpers)]
     if has_ledger:
         newest = sql.SQL(UNIT_AGGREGATE)
-        ends.append(newest.format(_as_time(dataset, columns, "max(end_at)"), sql.Literal(dataset.name)))
+        ends.append(newest.format(as_time(dataset, columns, "max(end_at)"), sql.Literal(dataset.name)))
     keys = sql.SQL("SELECT {} FROM {} WHERE {} <= greatest({})").format(
         column_list(dataset.key), _late_relation(helpers, security), time, sql.SQL(", ").join(ends)
     )
@@ -78,8 +78,8 @@ def replaced_cold_keys(
             WHERE {4} >= (SELECT {0} FROM ({5} LIMIT 1) oldest) AND {4} < (SELECT {1} FROM ({5} DESC LIMIT 1) newest)
               AND EXISTS (SELECT FROM cold WHERE {4} >= begins AND {4} < ends)"""
     ).format(
-        _as_time(dataset, columns, "begins"),
-        _as_time(dataset, columns, "ends"),
+        as_time(dataset, columns, "begins"),
+        as_time(dataset, columns, "ends"),
         sql.Literal(dataset.name),
         sql.SQL(" UNION ALL ").join(selects),
         sql.Identifier("late", dataset.time_column),
@@ -100,7 +100,7 @@ def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composa
     return identifier(partitions.late_partition(helpers.connection, dataset))
 
 
-def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Composable:
+def as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Composable:
     """Return SQL that converts the boundary of a time range from timestamptz to the type of the dataset's time
     column.
     """

@@ -25,7 +25,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.schema import late_keys, live_columns, live_staleness
+from tiering.lifecycle.schema import late_keys, live_cascades, live_columns, live_staleness
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.lifecycle.schema.live_policies import (
     POLICY_REMEDY,
@@ -219,6 +219,8 @@ def _define_view(
     helpers = ViewFunctions(connection, dataset)
     hot_columns = layout.live
     staleness = live_staleness.read_checks(stores, connection, dataset, layout, in_warm=in_warm)
+    cascades = live_cascades.read_filter(stores, helpers)
+    is_kept = cascades.row_condition()
     is_current = _current_condition(connection, dataset, hot_columns, staleness)
     is_plannable = live_columns.planning_check(connection, dataset, hot_columns) if has_hot and dataset.table else None
     columns = live_columns.without_domains(connection, dataset, hot_columns)
@@ -229,7 +231,7 @@ def _define_view(
     refused = find_refused_policies(stores, connection, dataset, security) if has_hot else {}
     if has_hot:
         condition = visibility_condition(helpers, security, columns, refused)
-        checks = [is_current, *policy_checks(dataset, security, refused)]
+        checks = [is_current, cascades.view_condition(), *policy_checks(dataset, security, refused)]
     else:
         condition = sql.SQL("true")
         checks = [is_current, bypass_only_condition(dataset.name, security)]
@@ -241,6 +243,8 @@ def _define_view(
             as_reader = as_reader or security.binds_owner or bool(dataset.table)
             hot_rows = hot_rows_query(helpers, columns, as_reader=as_reader)
             parts = _add_hot_rows(helpers, security, columns, hot_rows, parts, has_ledger=in_warm)
+            if is_kept:
+                parts[1:] = [sql.SQL("SELECT * FROM ({}) w WHERE {}").format(part, is_kept) for part in parts[1:]]
             if is_plannable:  # only in the first part, which the planner reaches first
                 parts[0] = hot_rows_query(helpers, columns, as_reader=True, check=is_plannable)
         parts = [live_columns.apply_clauses(part, columns, casts) for part in parts]
@@ -249,7 +253,7 @@ def _define_view(
         # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
         if dataset.cold_rows is ColdRows.READ and not within:
             replaced_keys = late_keys.replaced_cold_keys(helpers, security, columns)
-            rows = slices.add_cold_rows(connection, dataset, columns, parts, is_finished, replaced_keys)
+            rows = slices.add_cold_rows(connection, dataset, columns, parts, is_finished, replaced_keys, is_kept)
             return live_columns.apply_clauses(rows, columns, collations)
         if dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0

@@ -145,11 +145,13 @@ def add_cold_rows(
     columns: Sequence[Column],
     local_selects: Sequence[sql.Composable],
     local_condition: sql.Composable,
-    replaced_keys: sql.Composable | None,
+    replaced_keys: sql.Composable | None = None,
+    cold_condition: sql.Composable | None = None,
 ) -> sql.Composed:
     """Return a SELECT that combines the rows of `local_selects` with a dataset's cold rows from S3.
 
-    The local rows must meet `local_condition`. Cold rows whose keys the query `replaced_keys` returns are left out.
+    The local rows must meet `local_condition`, and each cold row `w` must meet `cold_condition`. Cold rows whose keys
+    the query `replaced_keys` returns are left out.
 
     The SELECT also scans an empty probe table, which passes the query's conditions to the service that reads S3. The
     service matches the probe to the data scans by a shared scan ID. The probe's SELECT has no WHERE clause, so that the
@@ -191,6 +193,7 @@ def add_cold_rows(
             select_list,
             unless_omitted.format(typed_literal(_extreme_values(time)[0], time_type)),
             replaced_keys,
+            cold_condition,
         ),
         any_probe=unless_omitted.format(sql.Literal("")),
     )
@@ -203,6 +206,7 @@ def _select_slices(
     select_list: sql.Composable,
     earliest_time: sql.Composable,
     replaced_keys: sql.Composable | None,
+    cold_condition: sql.Composable | None,
 ) -> sql.Composed:
     """Return the SELECT of a dataset's cold rows from its foreign partitions, newest first.
 
@@ -215,6 +219,8 @@ def _select_slices(
     key_types = [column.pg_type for column in columns if column.name in dataset.key]
     if fetch(connection, "SELECT FROM pg_type WHERE oid = ANY (%s::regtype[]) AND typtype = 'd'", (key_types,)):
         has_late_rows = "true"  # a domain may refuse NULL
+    if cold_condition:
+        has_late_rows = "true"  # the probe does not show which columns that condition uses
     rows = """SELECT {values}, 'slice'::text AS "tiering part", scan AS "tiering scan", ''::text AS "tiering gate"
               FROM {table}"""
     late = f"(SELECT ({has_late_rows})::text)"
@@ -228,6 +234,8 @@ def _select_slices(
     if replaced_keys:
         # The planner expects nearly all rows to pass an IS NOT NULL, and only half to pass a NOT IN.
         condition += " AND CASE WHEN EXISTS ({keys}) AND ({key}) IN ({keys}) THEN NULL ELSE 1 END IS NOT NULL"
+    if cold_condition:
+        condition += " AND {cold_condition}"
     files = sql.SQL("(SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({}, {})))")
     return sql.SQL(f"SELECT * FROM ({rows}) w WHERE {condition} ORDER BY {{time}} DESC").format(
         values=select_list,
@@ -235,6 +243,7 @@ def _select_slices(
         weight=identifier(f"{table} weight"),
         files=files.format(token_query(dataset.name), sql.Literal(dataset.name), sql.Literal(dataset.root.name)),
         keys=replaced_keys or sql.NULL,
+        cold_condition=cold_condition or sql.NULL,
         key=column_list(dataset.key),
         time=sql.Identifier(dataset.time_column),
         earliest=earliest_time,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import count
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -173,10 +174,13 @@ def merge_runs(session: Connection, guard: int, runs: Sequence[KeyRun], dead_cou
         bounds = min(run.low for run in runs), max(run.high for run in runs)
         create = "INSERT INTO tiering.key_run (guard, low, high, key_count) VALUES (%s, %s, %s, 0) RETURNING id"
         target = fetch_value(session, create, (guard, *bounds))
-        while not fetch_value(
-            session, "SELECT tiering.merge_runs(%s::bigint[], %s)", ([run.id for run in runs], target)
-        ):
-            pass
+        # A step merges up to 160,000 keys. The next ones reuse its space, so that the index does not double in size.
+        steps_per_vacuum = 1 + sum(run.key_count for run in runs) // 5_000_000
+        for step in count(1):
+            if fetch_value(session, "SELECT tiering.merge_runs(%s::bigint[], %s)", ([run.id for run in runs], target)):
+                break
+            if step % steps_per_vacuum == 0:
+                execute(session, "VACUUM (SKIP_LOCKED, TRUNCATE false) tiering.key_block")
     if dead_count:
         execute(session, "UPDATE tiering.key_guard SET dead_count = dead_count - %s WHERE id = %s", (dead_count, guard))
 

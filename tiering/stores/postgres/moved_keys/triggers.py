@@ -50,38 +50,47 @@ _SKIP = """
         END IF;
     END IF;"""
 
+# PostgreSQL prepares each expression again in every transaction, so a new serial key meets as few as possible.
+_ABOVE_MARKS = """
+    IF {is_unaltered} THEN
+        IF {tests} THEN
+            RETURN NEW;
+        END IF;
+    END IF;"""
+
 _BODY = """
 #variable_conflict use_column
 DECLARE
     context text;
     {declarations}
-BEGIN
-    IF current_setting('tiering.late', true) = 'replace'
-        AND coalesce(current_setting('tiering.keys', true), '') = '' THEN
-        RETURN NEW;
-    END IF;{skip}
-    IF tiering.digest_indexes({table_id}::regclass, {indexes}::oid[]) = {digest} THEN BEGIN
+BEGIN{above_marks}{skip}
+    IF current_setting('tiering.late', true) = 'replace' THEN
+        IF coalesce(current_setting('tiering.keys', true), '') = '' THEN
+            RETURN NEW;
+        END IF;
+    END IF;
+    IF {is_unaltered} THEN <<quick>> BEGIN
         {assignments}
         IF TG_OP = 'UPDATE' THEN
             IF {is_unchanged} THEN
                 RETURN NEW;
             END IF;
         END IF;
-        IF {is_above_marks} THEN
+        IF {is_deferrable} OR current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+            EXIT quick WHEN {is_deferrable} OR tiering.predates_move({clock}::regclass, '10 min');
+        END IF;
+        IF NOT ({may_be_moved}) THEN
             RETURN NEW;
-        ELSIF {may_filter} AND NOT tiering.predates_move({clock}::regclass, '10 min') THEN
-            IF NOT ({may_be_moved}) THEN
-                RETURN NEW;
-            END IF;
         END IF;
     {handler}END; END IF;
     {check}
     RETURN NEW;
 END"""
 
+# Starting a scan costs more than a search, so all keys share one pair of scans.
 _MAY_BE_MOVED = """EXISTS (
-    SELECT FROM tiering.key_run r WHERE guard = {guard} AND r.high >= {key} AND r.low <= {key} AND (
-        SELECT {key} = ANY (keys) FROM tiering.key_block WHERE run = r.id AND high >= {key} ORDER BY high LIMIT 1))"""
+    SELECT FROM (VALUES {}) k (guard, key) JOIN tiering.key_run r USING (guard) WHERE r.high >= key AND r.low <= key
+       AND (SELECT key = ANY (keys) FROM tiering.key_block WHERE run = r.id AND high >= key ORDER BY high LIMIT 1))"""
 _IS_PENDING = "EXISTS (SELECT FROM tiering.key_set WHERE dataset = {} AND is_pending)"
 
 _CHECK_UNIQUE = """IF TG_WHEN = 'AFTER' THEN
@@ -93,7 +102,7 @@ _CHECK_REFERENCE = """PERFORM tiering.check_reference(
         {0}, tiering.guarded_table(TG_RELID, TG_NAME), TG_OP = 'UPDATE', OLD, NEW);"""
 
 _GUARD_COLUMNS = (
-    "root, table_name, table_id, name, object_id, shape, definition, field_id, time_sql, replaces, cascades"
+    "root, table_name, table_id, name, object_id, shape, definition, field_id, time_sql, replaces, has_key, cascades"
 )
 
 
@@ -185,11 +194,12 @@ def _record_guards(
             continue
         column = by_name[key.columns[0]] if key.is_plain and len(key.columns) == 1 else None
         field_id = column.field_id if column and column.kind is not Kind.EXACT_TEXT else None
+        has_key = key.is_plain and {*dataset.key, dataset.time_column} <= set(key.columns)
         values = (
             *(dataset.root.name, dataset.hot_table, key.table_id, key.name, key.object_id, key.shape, key.definition),
-            *(field_id, time_sql, dataset.late != "refuse", wanted[key.kind, key.name].cascades_in(dataset)),
+            *(field_id, time_sql, dataset.late != "refuse", has_key, wanted[key.kind, key.name].cascades_in(dataset)),
         )
-        typed_values = "%s, %s, %s::oid, %s, %s::oid, %s, %s, %s::int, %s::text, %s, %s"
+        typed_values = "%s, %s, %s::oid, %s, %s::oid, %s, %s, %s::int, %s::text, %s, %s, %s"
         if key.is_current and key.guard not in kept_guards.values():
             update = f"""UPDATE tiering.key_guard SET ({_GUARD_COLUMNS}) = ({typed_values})
                          WHERE id = %s AND ({_GUARD_COLUMNS}) IS DISTINCT FROM ({typed_values})"""
@@ -220,7 +230,7 @@ def _create_function(
     [(index_digest, owner)] = fetch(connection, facts, (indexes, first.checked_table))
     dataset_name = sql.Literal(dataset.name).as_string(connection)
     variables = {key.guard: f'"key {key.guard}"' for key, _ in pairs}
-    tests = [_MAY_BE_MOVED.format(guard=guard, key=variable) for guard, variable in variables.items()]
+    tests = [_MAY_BE_MOVED.format(", ".join(f"({guard}, {variable})" for guard, variable in variables.items()))]
     if is_partitioned:
         tests.append(_IS_PENDING.format(dataset_name))
 
@@ -229,21 +239,21 @@ def _create_function(
 
     has_expressions = any(key.checked_key.startswith("(SELECT") for key, _ in pairs)
     may_break = has_expressions or any("." in key.recipe for key, _ in pairs)
-    above_marks = [f"{name} > pg_sequence_last_value({sequence(f'max {guard}')})" for guard, name in variables.items()]
+    is_unaltered = f"tiering.digest_indexes('{first.checked_table}'::regclass, ARRAY{indexes}::oid[]) = {index_digest}"
+    above_marks = ""
+    if all(_has_mark(key, is_partitioned) for key, _ in pairs):
+        marks = [f"{key.checked_key} > pg_sequence_last_value({sequence(f'max {key.guard}')})" for key, _ in pairs]
+        above_marks = _ABOVE_MARKS.format(is_unaltered=is_unaltered, tests=" AND ".join(marks))
     body = _BODY.format(
-        is_above_marks=" AND ".join(above_marks)
-        if all(_has_mark(key, is_partitioned) for key, _ in pairs)
-        else "false",
+        above_marks=above_marks,
+        is_unaltered=is_unaltered,
         declarations=" ".join(f"{variable} bigint;" for variable in variables.values()),
         skip=_SKIP.format() if first.kind == UNIQUE else "",
-        table_id=f"'{first.checked_table}'",
-        indexes=f"ARRAY{indexes}",
-        digest=index_digest,
         assignments=" ".join(f"{variables[key.guard]} := {key.checked_key};" for key, _ in pairs),
         is_unchanged=" AND ".join(
             f"{variables[key.guard]} IS NOT DISTINCT FROM ({key.checked_key})" for _, key in pairs
         ),
-        may_filter=str(not first.is_deferrable),
+        is_deferrable=first.is_deferrable,
         clock=sequence("taken"),
         may_be_moved=" OR ".join(tests),
         # A function, type or collation can be renamed without a change of the table.
