@@ -140,6 +140,16 @@ def test_it_follows_the_migrations_that_it_has_missed(owner):
 
 
 @slow
+def test_a_column_that_was_dropped_and_added_again_comes_last(owner):
+    owner.move()
+    owner.both("ALTER TABLE views DROP note")
+    owner.ok("convert", "views", "--discard", "note")
+    owner.both("ALTER TABLE views ADD note text")
+    owner.ok("untier", "views")
+    assert owner.dump() == owner.dump("twin")
+
+
+@slow
 def test_a_partition_of_our_own_layout_returns_too(owner):
     owner.own(PROTECT.format("january") + "CREATE STATISTICS pairs ON who, n FROM january; DROP TABLE others")
     owner.sql('ALTER SCHEMA "Shop" RENAME TO hot')

@@ -277,15 +277,21 @@ class Tables(Updates, Pair):
 
     def move(self, transition, day, by_flow=False):
         self.confirm_values()
+        self._despite_false_alarm(super().move, transition, day, by_flow)
+
+    def read(self, reader, day, last, seed):
+        self._despite_false_alarm(super().read, reader, day, last, seed)
+
+    def _despite_false_alarm(self, action, *arguments):
+        """In so small a table, one write can look like a migration. If it was one, the later reads will differ."""
         try:
-            super().move(transition, day, by_flow)
-        except Failed as refusal:
-            # In so small a table, one write can look like a migration. If it was one, the later reads will differ.
+            action(*arguments)
+        except self.errors as refusal:
             if "was updated throughout the table" not in str(refusal):
                 raise
             self.counts["false alarms: update"] += 1
             follow_remedy(self, str(refusal), {})
-            super().move(transition, day, by_flow)
+            action(*arguments)
 
     def delete(self, way, day, last, seed):
         self.confirm_values()

@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import takewhile
 
 import psycopg2
 from psycopg2 import sql
@@ -209,7 +210,14 @@ class PartitionRebuild:
             if constraint:
                 text += f" CONSTRAINT {quote_name(self.definition.constraint_names.get(constraint, constraint))}"
             definitions[name] = f"{text} NOT NULL" if is_not_null else text
-        recorded_names = [self.column_names.get(field_id, name) for name, field_id in self.definition.columns]
+        kept_names = {self.column_names.get(field_id) for _, field_id in self.definition.columns}
+        # A column that was dropped and added again has its old name, but comes after the others.
+        added_names = set(takewhile(lambda name: name not in kept_names, reversed(definitions)))
+        recorded_names = [
+            self.column_names.get(field_id, name)
+            for name, field_id in self.definition.columns
+            if field_id in self.column_names or not field_id or name not in added_names
+        ]
         names = dict.fromkeys([*recorded_names, *definitions])
         return sql.SQL(", ".join(definitions[name] for name in names if name in definitions))
 
