@@ -275,6 +275,8 @@ class _DocumentKind(DatasetKind):
             moved_writes.require_movable(stores, dataset)
         if Transition.WARM_TO_COLD in transitions:
             moved_writes.require_transactions(locations.warm_collection(stores, dataset))
+        if Transition.ARCHIVE in transitions:
+            moved_writes.require_archivable(stores, dataset)
 
     def prepare_return(self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, owner: str) -> None:
         from tiering.lifecycle.documents.reads import find_departed

@@ -15,6 +15,7 @@ SHARDING = "sharding"
 """The name under which a collection's `acknowledge` setting accepts the risks of sharding. For tables, see
 inventory.py.
 """
+DEEP_ARCHIVE = "deep_archive"
 TTL_INDEX = "ttl:"
 UNIQUE_INDEX = "unique:"
 """The prefixes of the names under which `acknowledge` accepts an index of a collection."""

@@ -58,7 +58,7 @@ from tiering.policy.classes import (
 )
 from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.key_times import SNOWFLAKE_KEYS, with_key_time
-from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, TTL_INDEX, UNIQUE_INDEX
+from tiering.policy.obstacles import CHANGE_STREAMS, DEEP_ARCHIVE, SHARDING, TTL_INDEX, UNIQUE_INDEX
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import is_never_longer, unit_problem
@@ -340,7 +340,8 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
     if dataset.hot == "mongodb":
         for name in names:
             if not name.startswith((TTL_INDEX, UNIQUE_INDEX)):
-                at.read_choice(name, (CHANGE_STREAMS, SHARDING, f"{TTL_INDEX}NAME", f"{UNIQUE_INDEX}NAME"), "obstacle")
+                choices = CHANGE_STREAMS, SHARDING, DEEP_ARCHIVE, f"{TTL_INDEX}NAME", f"{UNIQUE_INDEX}NAME"
+                at.read_choice(name, choices, "obstacle")
     elif "acknowledge" in fields and dataset.form is not Form.TABLE:
         raise at.error("this key applies only to tables and documents", "Remove the key from the policy file.")
     return replace(dataset, acknowledge=tuple(names))

@@ -227,6 +227,37 @@ def test_a_client_without_the_lake_fails_while_a_conflict_is_known(site):
         site.client("read", days_ago(9), days_ago(-1))
 
 
+@pytest.mark.parametrize(
+    ("transitions", "error"), [(1, errors.DocumentConflict), (2, errors.SettingsError)], ids=["warm", "cold"]
+)
+def test_a_client_without_the_lake_misses_no_new_conflict(site, transitions, error):
+    old_key, _ = site.fill(lambda at: f"page {at:%F}")
+    site.move("hits", *("hot-to-warm", "warm-to-cold")[:transitions])
+    settings = site.directory / ".env"
+    settings.write_text(re.sub(r"(?m)^TIERING_S3_.*\n", "", settings.read_text()))
+    if transitions == 1:
+        assert len(site.client("read", days_ago(9), days_ago(-1))) == 1
+    site.hits.update_one({"_id": old_key}, {"$inc": {"n": 1}, "$setOnInsert": {"at": NOW}}, upsert=True)
+
+    with pytest.raises(error):
+        site.client("read", days_ago(9), days_ago(-1))
+
+
+def test_ids_that_deep_archive_would_hide_stop_the_moves(site):
+    archive = "storage: {DEEP_ARCHIVE: 1y}"
+    site.declare(archive)
+    site.fill()
+    site.tier()
+    site.hits.insert_one({"_id": "page", "at": days_ago(120), "n": 1})
+    for transition in ("hot-to-warm", "storage-class"):
+        ran = site.tiering("run", transition, "--dataset", "hits", "--at", NOW)
+        assert (ran.code, 'acknowledge: ["deep_archive"]' in ran.err) == (1, True), ran
+
+    site.declare(f"{archive}, acknowledge: [deep_archive]")
+    site.move("hits", "hot-to-warm")
+    assert site.hits.count_documents({}) == 1
+
+
 def test_the_client_replaces_a_moved_document_without_a_conflict(site):
     site.declare("late: accept")
     keys = site.fill()

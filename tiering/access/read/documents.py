@@ -192,11 +192,11 @@ class DocumentReader:
         dataset = read.dataset
         if not await self._directory.locations(dataset.name, EARLIEST, LATEST, read.seconds):
             return
-        if dataset.late == "refuse" and self._threads.can_open_stores:
-            await self._search_all_tiers(read, units)
-        elif count := await self._directory.conflict_count(dataset.name, read.seconds):
-            if not self._threads.can_open_stores:  # it cannot tell which documents are affected
-                raise errors.DocumentConflict("read", dataset.name, conflict_cause(count), conflict_hint(dataset.name))
+        searches_all = dataset.late == "refuse" and self._threads.can_open_stores
+        count = 0 if searches_all else await self._directory.conflict_count(dataset.name, read.seconds)
+        if count and not self._threads.can_open_stores:  # it cannot tell which documents are affected
+            raise errors.DocumentConflict("read", dataset.name, conflict_cause(count), conflict_hint(dataset.name))
+        if count or dataset.late == "refuse":
             await self._search_all_tiers(read, units)
         elif units:
             await self._add_late_ids(read, units)
@@ -208,12 +208,27 @@ class DocumentReader:
         request = read.request
         id_conditions = [condition for condition in conditions_of(dataset, request) if "_id" in condition]
         conditions = [*id_conditions, {} if units else time_filter(dataset, request.begin, request.end)]
-        find = partial(self._hot.find, seconds=read.seconds, limit=1)
+        find = partial(self._hot.find, seconds=read.seconds)
         records = await find(write_records.COLLECTION, write_records.greatest_id_filter(dataset.hot_collection))
         may_have_moved = write_records.may_have_moved(records[0]["value"] if records else None)
-        if await find(dataset.hot_collection, {"$and": [may_have_moved, *conditions]}, fields=["_id"]):
+        find_ids = partial(find, dataset.hot_collection, {"$and": [may_have_moved, *conditions]}, fields=["_id"])
+        if not await find_ids(limit=1):
+            return
+        if self._threads.can_open_stores:
             where = {"$and": conditions}
             await self._threads.read(lambda stores, _: lifecycle_documents.require_no_conflict(stores, dataset, where))
+            return
+        if any(
+            u.tier is Tier.COLD for u in await self._directory.locations(dataset.name, EARLIEST, LATEST, read.seconds)
+        ):
+            cause = "these documents can have older versions in the lake, which this client cannot read"
+            hint = (
+                "Install the extra `cold`, and give the client the lake's settings. If your application never writes "
+                "the `_id` of a moved document again, you can set `late: accept` instead."
+            )
+            raise errors.SettingsError("read", dataset.name, cause, hint)
+        read.corrected |= {sort_key(doc["_id"]): doc["_id"] for doc in await find_ids()}
+        await self._search_read_tiers(read, units)
 
     async def _search_read_tiers(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
         """Search the time ranges of a read for conflicts of the hot documents that it has come across."""

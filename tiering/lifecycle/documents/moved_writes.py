@@ -12,13 +12,13 @@ from tiering import errors
 from tiering.lifecycle.documents.locations import DatasetCollection, hot_collection, warm_collection
 from tiering.model import Dataset, State, Tier, Transition
 from tiering.model.document_time import Filter
-from tiering.policy.obstacles import reject_blocking
+from tiering.policy.obstacles import reject_blocking, unacknowledged
 from tiering.policy.spans import merge_ranges
 from tiering.stores.advisory_locks import Lock
 from tiering.stores.bson.keys import OBJECT_ID
 from tiering.stores.mongo import write_records
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.obstacles import find_move_obstacles, standalone_obstacle
+from tiering.stores.mongo.obstacles import find_archive_obstacles, find_move_obstacles, standalone_obstacle
 from tiering.stores.mongo.validator import list_refused, refuse_writes, would_refuse_updates
 from tiering.stores.mongo.versions import read_greatest_object_id
 from tiering.stores.mongo.write_records import ObjectId
@@ -36,6 +36,12 @@ _Span = tuple[datetime, datetime]
 def require_movable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch, listing all causes, if it is unsafe to move documents out of the hot collection."""
     reject_blocking("move documents of", dataset.name, find_move_obstacles(stores.hot_documents, dataset))
+
+
+def require_archivable(stores: Stores, dataset: Dataset) -> None:
+    """Raise SchemaMismatch if deep archive would hide the moved versions of documents that may be written again."""
+    obstacles = unacknowledged(find_archive_obstacles(stores.hot_documents, dataset), dataset.acknowledge)
+    reject_blocking("archive documents of", dataset.name, obstacles)
 
 
 def require_transactions(source: DatasetCollection) -> None:

@@ -11,9 +11,17 @@ from contextlib import suppress
 from typing import Any
 
 from tiering import errors
-from tiering.model import Dataset
+from tiering.model import Dataset, StorageClass
 from tiering.model.document_time import time_field
-from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, TTL_INDEX, UNIQUE_INDEX, Obstacle, unacknowledged
+from tiering.policy.obstacles import (
+    CHANGE_STREAMS,
+    DEEP_ARCHIVE,
+    SHARDING,
+    TTL_INDEX,
+    UNIQUE_INDEX,
+    Obstacle,
+    unacknowledged,
+)
 from tiering.policy.spans import is_never_longer
 from tiering.stores.mongo import indexes
 from tiering.stores.mongo.documents import MongoDatabase
@@ -21,6 +29,7 @@ from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.move_when import find_filter_obstacles
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.mongo.validator import is_enforced, split_validator, would_refuse_updates
+from tiering.stores.mongo.write_records import ObjectId
 
 VALIDATED_MAX = 2000
 
@@ -120,7 +129,11 @@ def find_move_obstacles(server: MongoDatabase, dataset: Dataset) -> list[Obstacl
     options = server.collection_options(dataset.hot_collection)
     if options is None or "viewOn" in options or "timeseries" in options:  # see `find_type_obstacles`
         return []
-    obstacles = [*_ttl_obstacles(server, dataset), *_unique_obstacles(server, dataset)]
+    obstacles = [
+        *_ttl_obstacles(server, dataset),
+        *_unique_obstacles(server, dataset),
+        *find_archive_obstacles(server, dataset),
+    ]
     if not server.has_transactions:
         obstacles.append(standalone_obstacle(server))
     if dataset.late == "refuse":
@@ -162,6 +175,24 @@ def _unique_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obsta
             )
             remedy = f"If your application never writes an old value again, {_describe_acknowledgement(name)}"
             yield Obstacle(cause, remedy, True, name)
+
+
+def find_archive_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
+    """Report a problem if conflicts would have to be searched for in deep archive, which cannot be read."""
+    if dataset.late == "replace" or StorageClass.DEEP_ARCHIVE not in dict(dataset.storage):
+        return
+    name = dataset.hot_collection
+    if dataset.late == "refuse":  # the validator refuses moved ObjectIds, and the index sorts `_id`s by their type
+        with map_errors("inspect", name):
+            ends = [server.collection(name).find_one({}, ["_id"], sort=[("_id", way)]) for way in (1, -1)]
+        if all(isinstance(document["_id"], ObjectId) for document in ends if document):
+            return
+    cause = f"a write to {name} with the `_id` of a document in deep archive could be neither refused nor noticed"
+    remedy = (
+        "Remove DEEP_ARCHIVE from the dataset's `storage`. If your application never writes such an `_id` again, "
+        f"{_describe_acknowledgement(DEEP_ARCHIVE)}"
+    )
+    yield Obstacle(cause, remedy, True, DEEP_ARCHIVE)
 
 
 def _describe_acknowledgement(name: str) -> str:
