@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 POLICY = """\
 shop: {warm_to_cold: 4mo, retention: 100y}
 datasets:
-  orders: {class: shop, table: public.orders, time_column: ts, key: [id], unit: 1mo}
+  orders: {class: shop, table: public.orders, time_column: ts, key: [id], unit: 1mo, guard_constraints: %s}
 """
 ORDERS = """
     CREATE TABLE orders (id int PRIMARY KEY, ts timestamptz NOT NULL);
@@ -59,13 +59,17 @@ def count_run(shop, proxy):
     return len(statements), len(logins)
 
 
-def test_a_small_move_and_an_idle_run_stay_within_their_counts(fresh_settings, tmp_path):
+@pytest.mark.parametrize(("has_guards", "move_max", "idle_max"), [(False, 520, 120), (True, 560, 145)])
+def test_a_small_move_and_an_idle_run_stay_within_their_counts(
+    fresh_settings, tmp_path, has_guards, move_max, idle_max
+):
+    """The guards of the constraints are compared with the catalog, and their keys with the ledger, in every run."""
     url = fresh_settings.hot_pg_url.get_secret_value()
     with closing(FaultyProxy(url)) as proxy:
         proxied = SecretStr(url.replace(f":{urlsplit(url).port}/", f":{urlsplit(proxy.url).port}/"))
         servers = {"hot_pg_url": proxied, "warm_pg_url": proxied, "hot_mongo_url": None, "warm_mongo_url": None}
         shop = Installation.configured(fresh_settings.model_copy(update=servers), tmp_path)
-        (tmp_path / "deployments" / "policies.yaml").write_text(POLICY)
+        (tmp_path / "deployments" / "policies.yaml").write_text(POLICY % has_guards)
         shop.sql(ORDERS, (NOW, days_ago(210)))
         shop.ok("install")
 
@@ -74,9 +78,9 @@ def test_a_small_move_and_an_idle_run_stay_within_their_counts(fresh_settings, t
 
         assert shop.sql("SELECT id FROM orders") == [(0,)]
         assert shop.sql("SELECT tier, row_count FROM tiering.unit") == [("cold", 10)]
-    assert 0 < move_statements <= 520
+    assert 0 < move_statements <= move_max
     assert 0 < move_connections <= 6
-    assert 0 < idle_statements <= 120
+    assert 0 < idle_statements <= idle_max
     assert 0 < idle_connections <= 2
 
 
@@ -99,7 +103,7 @@ def test_the_catalog_is_read_again_after_an_inspection(settings):
     with closing(Postgres(settings.hot_pg_url, "hot").connect()) as connection:
         with cache_catalog(connection):
             assert partition_column(connection, "public.ticks") is None
-        execute(connection, "CREATE TABLE ticks (at date) PARTITION BY RANGE (at)")
+        execute(connection, "CREATE TABLE public.ticks (at date) PARTITION BY RANGE (at)")
         assert partition_column(connection, "public.ticks") == "at"
         with cache_catalog(connection):
             assert partition_column(connection, "public.ticks") == "at"

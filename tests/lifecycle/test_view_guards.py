@@ -114,6 +114,7 @@ def test_a_refused_policy_stops_only_its_roles(shop):
     shop.both("""ALTER TABLE items ENABLE ROW LEVEL SECURITY; CREATE TABLE shares AS SELECT generate_series(1, 9) id;
                  CREATE POLICY by_order ON items TO pg_monitor USING (order_id IN (SELECT id FROM orders));
                  CREATE POLICY shared ON items USING (order_id IN (TABLE shares))""")
+    shop.add_key("orders", """acknowledge: ['policy by_order on table "Shop".items']""")
     shop.move("orders", "merge")
     shop.assert_same(AS_TENANT + "; TABLE {} ORDER BY id", "items")
     assert "policy by_order" in remarks(shop, "live.items")

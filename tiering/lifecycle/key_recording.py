@@ -24,7 +24,7 @@ DEAD_SHARE_MAX = 0.25
 
 def read_recorder(stores: Stores, hot: Connection, dataset: Dataset, unit: Unit) -> KeyRecorder | None:
     """Prepare to record the keys of a time range's rows. Return None if the dataset has no guards."""
-    if not index.has_guards(hot, dataset.name):
+    if not (dataset.guard_constraints and index.has_guards(hot, dataset.name)):
         return None
     if stores.is_one_database:
         versions = read_key_versions(hot, dataset.name, [unit.begin])

@@ -83,17 +83,19 @@ def follow_moved_rows(
     datasets: Iterable[Dataset],
     begins: Collection[datetime] | None = None,
     *,
-    finds_orphans: bool = False,
+    is_install: bool = False,
 ) -> RebuiltKeys:
     """Bring the keys of some datasets up to date, in all time ranges or in those that start at `begins`.
 
     A time range that cannot be read now keeps its old keys. That is recorded as unfinished work, which raises an alert
-    until a later run has indexed it.
+    until a later run has indexed it. With `is_install`, also count the rows that refer to a missing row.
     """
     result = RebuiltKeys()
     for dataset in (dataset for dataset in datasets if dataset.is_tiered_table):
-        is_complete = not _select_guarded(stores, [dataset]) or _follow(stores, dataset, begins, result, finds_orphans)
-        if is_complete and begins is not None:
+        earlier_count = result.row_count
+        is_complete = not _select_guarded(stores, [dataset]) or _follow(stores, dataset, begins, result, is_install)
+        has_caught_up = begins is None and (is_install or result.row_count > earlier_count)
+        if is_complete and not has_caught_up:
             continue
         work = UnfinishedWork(WorkKind.KEYS, dataset.name, span=None)
         with stores.warm.transaction("index the keys of", dataset.name) as connection:

@@ -143,7 +143,7 @@ def _describe_guards(stores: Stores, dataset: Dataset, warn: Callable[[str], Non
 
 def _index_moved_keys(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
     """Index the keys of rows that moved without a guard, and report those that already violate a constraint."""
-    rebuilt = follow_moved_rows(stores, [dataset], finds_orphans=True)
+    rebuilt = follow_moved_rows(stores, [dataset], is_install=True)
     for name, count in rebuilt.orphan_counts.items():
         warn(
             f"The foreign key {name} finds no referenced row for {plural(count, 'moved row')} of {dataset.name}. "

@@ -18,7 +18,7 @@ from tiering.model.table_time import time_axis, time_of
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import execute, fetch_value, identifier
+from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.hypertables.chunks import estimate_compressed_rows, list_chunks, measure_chunks
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.move_when import may_move_condition
@@ -182,8 +182,10 @@ def add_unsealed_rows(
 
 def _iter_units(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[Unit]:
     """Yield each time range that has rows in the table, oldest first, with one index lookup per range."""
-    execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
-    oldest_query = sql.SQL("SELECT {} FROM {} WHERE {} ORDER BY 1 LIMIT 1")  # PostgreSQL has no min(uuid)
+    oldest_query = sql.SQL(  # PostgreSQL has no min(uuid)
+        """SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
+           SELECT {} FROM {} WHERE {} ORDER BY 1 LIMIT 1"""
+    )
     time = sql.Identifier(dataset.time_column)
     remaining_range = Unit(dataset.name, *times.DATED_RANGE)
     while True:

@@ -40,6 +40,10 @@ def guard_constraints(stores: Stores, dataset: Dataset, columns: Sequence[Column
 
     A new guard knows only the rows that move from now on, until `follow_moved_rows` has indexed the others.
     """
+    if not dataset.guard_constraints:
+        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+            if not has_guards(connection, dataset.name):
+                return
     if not stores.is_one_database:  # the trigger could not keep reads from returning the rows
         dataset = replace(dataset, cascade=())
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

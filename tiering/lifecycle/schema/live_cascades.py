@@ -113,7 +113,7 @@ class CascadeFilter:
         columns = self._find_columns(dataset, list(dict.fromkeys([*names, *tested_names, dataset.time_column])))
         is_deleted = self._is_deleted(dataset)
         waiting_tables = late_keys.waiting_tables(ViewFunctions(connection, dataset))
-        parts = [select_all(table, columns) for table in waiting_tables]
+        parts: list[sql.Composable] = [select_all(table, columns) for table in waiting_tables]
         parts += self.stores.warm_tables.all_rows_selects(dataset, columns)
         if dataset.cold_rows is ColdRows.READ:
             casts = {column.name: sql.SQL(f"::{column.pg_type}") for column in columns}

@@ -101,10 +101,9 @@ class NativeWarm:
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
         heap_table = partitions.warm_parent(dataset.name)
         compressed = partitions.compressed_parent(dataset.name)
-        execute_format(
-            connection, create, heap_table, table_definition(dataset, columns), sql.Identifier(dataset.time_column)
-        )
-        execute_format(connection, create, compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin"))
+        heap_parts = heap_table, table_definition(dataset, columns), sql.Identifier(dataset.time_column)
+        compressed_parts = compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin")
+        execute_format(connection, f"{create}; {create}", *heap_parts, *compressed_parts)
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
         """Return the column types of the compressed table: arrays, except for the columns that identify a time
