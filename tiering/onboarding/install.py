@@ -36,7 +36,7 @@ from tiering.onboarding.buckets import report_new_bucket, require_capable_bucket
 from tiering.onboarding.lake_directory import prepare_first_lake, require_suitable_stores
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.moved_keys.constraints import describe_refused_deletes
+from tiering.stores.postgres.moved_keys.constraints import describe_refused_deletes, find_guard_obstacles
 from tiering.stores.postgres.moved_keys.index import has_guards
 
 
@@ -101,6 +101,8 @@ def install_policy(
         columns = install_dataset(stores, dataset)
         if not was_guarded and _is_guarded(stores, dataset):
             _describe_guards(stores, dataset, warn)
+        if dataset.cascade:
+            _warn_of_idle_cascade(stores, dataset, warn)
         evolve_lake_table(stores, dataset)
         record_retention(stores, dataset)
         adopted = prepare_units(stores, dataset, now)
@@ -139,6 +141,13 @@ def _describe_guards(stores: Stores, dataset: Dataset, warn: Callable[[str], Non
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         for text in describe_refused_deletes(connection, dataset):
             warn(text)
+
+
+def _warn_of_idle_cascade(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        for obstacle in find_guard_obstacles(connection, dataset):
+            if not obstacle.is_blocking:
+                warn(f"{dataset.name}: {obstacle.cause}. {obstacle.remedy}")
 
 
 def _index_moved_keys(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:

@@ -5,7 +5,7 @@ lifecycle/schema/live_cascades.py does the same for the views.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -40,7 +40,8 @@ def load_remaining_rows(
     """Load a table's hot and warm rows into DuckDB, and say which moved rows its view must leave out.
 
     Raises:
-        UnfinishedChange: Such rows exist, but DuckDB cannot compare their foreign key as PostgreSQL does.
+        UnfinishedChange: Such rows exist, but their foreign key's column was dropped, or DuckDB compares it
+            differently.
     """
     root = scan.dataset.root
     needs_all_rows = scan.is_piecewise or stores.is_reconciling or stores.tolerates(root, Staleness.CASCADE)
@@ -60,39 +61,43 @@ def _add_test(
 ) -> tuple[DatasetScan, str]:
     """Return a DuckDB condition that the deleted rows meet, and a scan that also fetches the condition's columns."""
     dataset = scan.dataset
+    live_columns = read_layout(stores, dataset).live
     if dataset.parent:
         link = foreign_key(snapshot.hot, dataset)
-        names: Collection[str] = link.columns
+        columns = _require_comparable(dataset, {c.name: c for c in live_columns}, link.columns)
         parents = _fill_deleted_parents(engine, stores, snapshot, scan, link.referenced, cascades)
-        test = f"({', '.join(map(quote_identifier, names))}) IN (FROM {parents})"
+        test = f"({_list_names(columns)}) IN (FROM {parents})"
     else:
-        names = {name for cascade in cascades for name in cascade.columns}
-    columns = _find_columns(stores, dataset, names)
-    if not dataset.parent:
-        test = _match_values(dataset, columns, cascades)
-    names = {*names, dataset.time_column}
-    added = [c for c in read_layout(stores, dataset).live if c.name in names - {c.name for c in scan.columns}]
+        by_id = {column.field_id: column for column in live_columns}
+        columns = _require_comparable(dataset, by_id, {number for c in cascades for number in c.field_ids})
+        test = _match_values(dataset, by_id, cascades)
+    names = {dataset.time_column, *(column.name for column in columns)}
+    added = [c for c in live_columns if c.name in names - {c.name for c in scan.columns}]
     return replace(scan, columns=(*scan.columns, *added), only_for_identity=scan.only_for_identity - names), test
 
 
-def _find_columns(stores: Stores, dataset: Dataset, names: Collection[str]) -> dict[str, Column]:
-    columns = {c.name: c for c in read_layout(stores, dataset).live if c.name in names and has_plain_equality(c)}
-    if columns.keys() != set(names):
+def _require_comparable[Key](dataset: Dataset, columns: Mapping[Key, Column], keys: Collection[Key]) -> list[Column]:
+    if not all(key in columns and has_plain_equality(columns[key]) for key in keys):
         work = UnfinishedWork(WorkKind.CASCADE, dataset.root.name)
         raise errors.UnfinishedChange("read", dataset.name, work.cause, work.remedy)
-    return columns
+    return [columns[key] for key in keys]
 
 
-def _match_values(dataset: Dataset, columns: dict[str, Column], cascades: Sequence[Cascade]) -> str:
-    groups: dict[tuple[tuple[str, ...], datetime, datetime], list[str]] = {}
+def _list_names(columns: Sequence[Column]) -> str:
+    return ", ".join(quote_identifier(column.name) for column in columns)
+
+
+def _match_values(dataset: Dataset, by_id: Mapping[int, Column], cascades: Sequence[Cascade]) -> str:
+    groups: dict[tuple[str, datetime, datetime], list[str]] = {}
     for cascade in cascades:
-        pairs = zip(cascade.columns, cascade.values, strict=True)
-        values = ", ".join(f"{quote_literal(value)}::{duck_type(columns[name])}" for name, value in pairs)
-        groups.setdefault((tuple(cascade.columns), cascade.begin, cascade.end), []).append(f"({values})")
+        columns = [by_id[field_id] for field_id in cascade.field_ids]
+        pairs = zip(columns, cascade.values, strict=True)
+        values = ", ".join(f"{quote_literal(value)}::{duck_type(column)}" for column, value in pairs)
+        groups.setdefault((_list_names(columns), cascade.begin, cascade.end), []).append(f"({values})")
     tests = []
     for (names, begin, end), rows in groups.items():
         in_span = time_axis(dataset).range_sql(quote_identifier(dataset.time_column), begin, end)
-        tests.append(f"({in_span} AND ({', '.join(map(quote_identifier, names))}) IN ({', '.join(rows)}))")
+        tests.append(f"({in_span} AND ({names}) IN ({', '.join(rows)}))")
     return " OR ".join(tests)
 
 
@@ -108,11 +113,12 @@ def _fill_deleted_parents(
     child = child_scan.dataset
     assert child.parent is not None
     parent = child.parent
-    key_columns = _find_columns(stores, parent, referenced)
+    live_columns = read_layout(stores, parent).live
+    key_columns = _require_comparable(parent, {c.name: c for c in live_columns}, referenced)
     span = min(cascade.begin for cascade in cascades), max(cascade.end for cascade in cascades)
     bounds = [BoundFilter(parent.time_column, *pair) for pair in time_axis(parent).range_filters(*span)]
     bounds += [replace(b, column=parent.time_column) for b in child_scan.bounds if b.column == child.time_column]
-    columns = tuple(c for c in read_layout(stores, parent).live if c.name in (*referenced, *parent.key))
+    columns = tuple(c for c in live_columns if c.name in (*referenced, *parent.key))
     scan = type(child_scan)(parent, columns, tuple(bounds), wants_exact=False, now=child_scan.now)
 
     # The statement may read the parent too, and DuckDB's tables are named after their dataset.
@@ -120,14 +126,14 @@ def _fill_deleted_parents(
         scan, is_deleted = _add_test(parent_engine, stores, snapshot, scan, cascades)
         units = tables.load_rows(parent_engine, stores, snapshot, scan, lambda *_: None)
         tables.add_cold_units(parent_engine, stores, scan, units, lambda *_: None)
-        names = ", ".join(map(quote_identifier, referenced))
+        names = _list_names(key_columns)
         select = f"SELECT {names} FROM {quote_identifier(parent.name)} WHERE {is_deleted}"
         if not parent.parent:  # a row in the application's table refers to a new row with the deleted one's key
             select += f" EXCEPT SELECT {names} FROM {quote_identifier(f'{parent.name} late')}"
         keys = parent_engine.sql(select).to_arrow_table()
 
     table = quote_identifier(f"{child.name} deleted parents")
-    values = ", ".join(f"{quote_identifier(name)}::{duck_type(key_columns[name])}" for name in referenced)
+    values = ", ".join(f"{quote_identifier(column.name)}::{duck_type(column)}" for column in key_columns)
     with duck.map_errors("fill", table):
         engine.register(INCOMING, keys.__arrow_c_stream__())
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} AS SELECT {values} FROM {quote_identifier(INCOMING)}")

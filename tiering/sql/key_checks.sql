@@ -196,7 +196,6 @@ DECLARE
     reference record;
     key       bigint;
     new_key   bigint;
-    hot_count bigint := 0;
     ranges    tstzmultirange;
     number    bigint;
 BEGIN
@@ -222,19 +221,22 @@ BEGIN
     -- has moved since fails.
     IF reference.is_deferrable OR tiering.predates_move(tiering.key_clock(guarded.dataset, 'taken'), '10 min') THEN
         EXECUTE format('SELECT FROM %s WHERE %s FOR KEY SHARE', referring::regclass, reference.equality) USING old;
-        GET DIAGNOSTICS hot_count = ROW_COUNT;
     END IF;
     ranges := tiering.find_moved(guarded.dataset, of_guard, key, reference.equality, old);
     IF ranges = '{}' THEN
         RETURN;
     END IF;
-    -- An application that leaves the hot rows in place means to insert the key again.
-    IF guarded.cascades AND NOT is_update AND hot_count = 0 THEN
-        INSERT INTO tiering.key_cascade (dataset, guard, columns, value, begin_at, end_at)
-        SELECT guarded.dataset, of_guard, reference.columns, array_agg(to_jsonb(old) ->> name ORDER BY place), lower(ranges), upper(ranges)
-        FROM unnest(reference.checked_columns) WITH ORDINALITY AS u (name, place) RETURNING id INTO number;
+    IF guarded.cascades AND NOT is_update THEN
+        INSERT INTO tiering.key_cascade (dataset, fields, value, begin_at, end_at, recheck)
+        SELECT guarded.dataset, guarded.field_ids, array_agg(value ORDER BY place), lower(ranges), upper(ranges),
+               (SELECT 'SELECT FROM ' || referenced::regclass || ' WHERE ' FROM pg_constraint
+                WHERE oid = reference.object_id AND condeferrable AND confdeltype = 'a')
+               || string_agg(format('%I = %L', name, value), ' AND ')
+        FROM unnest(reference.checked_columns) WITH ORDINALITY AS u (name, place),
+             LATERAL (SELECT to_jsonb(old) ->> name) AS v (value)
+        RETURNING id INTO number;
         INSERT INTO tiering.table_evidence VALUES (format('%s/cascade %s', guarded.dataset, number), 1, jsonb_build_object(
-            'kind', 'cascade', 'number', number, 'lock', '', 'span', NULL, 'columns', reference.columns), '[]');
+            'kind', 'cascade', 'number', number, 'lock', '', 'span', NULL, 'fields', guarded.field_ids), '[]');
         RETURN;
     END IF;
     RAISE EXCEPTION 'update or delete on table "%" violates foreign key constraint "%" on table "%"',
@@ -245,7 +247,10 @@ BEGIN
             DETAIL = 'Rows that have been moved out of that table still refer to the key.',
             HINT = CASE
                 WHEN guarded.root <> guarded.dataset OR is_update
-                    THEN format('First bring those rows back with `tiering untier %s`.', guarded.root)
+                    THEN format('First bring those rows back with `tiering untier %s --from %s --to %s`. Afterwards, run '
+                                '`tiering untier %1$s --resume-tiering`.', guarded.root,
+                                to_char(lower(ranges) AT TIME ZONE 'UTC', 'YYYY-MM-DD'),
+                                to_char(upper(ranges) AT TIME ZONE 'UTC' + interval '1 day -1 microsecond', 'YYYY-MM-DD'))
                 WHEN EXISTS (SELECT FROM pg_constraint WHERE oid = reference.object_id AND confdeltype IN ('n', 'd'))
                     THEN format('First change those rows with `tiering update %s --set ASSIGNMENTS --where CONDITION`.', guarded.root)
                 WHEN guarded.cascades OR EXISTS (SELECT FROM pg_partitioned_table WHERE partrelid = referenced)
@@ -254,3 +259,23 @@ BEGIN
                             'delete include them, add `cascade: [%2$s]` to the dataset %1$s, and run `tiering install`.',
                             guarded.root, reference.columns[1]) END;
 END $body$;
+
+-- Under a deferred foreign key, a transaction may delete a row and insert it again. Nothing shows whether it meant to
+-- keep the moved rows that refer to it, as plain SQL would, or to delete them, as Django would.
+CREATE OR REPLACE FUNCTION tiering.refuse_returned_key() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
+DECLARE
+    has_returned boolean;
+BEGIN
+    EXECUTE format('SELECT EXISTS (%s)', NEW.recheck) INTO has_returned;
+    IF has_returned THEN
+        RAISE EXCEPTION 'this transaction deletes a row that moved rows of % refer to, and inserts its key again', NEW.dataset
+            USING ERRCODE = 'foreign_key_violation',
+                HINT = 'To keep the moved rows, update the row instead. To delete them, commit before the insert.';
+    END IF;
+    RETURN NULL;
+END $body$;
+REVOKE ALL ON FUNCTION tiering.refuse_returned_key FROM PUBLIC;
+DROP TRIGGER IF EXISTS key_stays_deleted ON tiering.key_cascade;
+CREATE CONSTRAINT TRIGGER key_stays_deleted AFTER INSERT ON tiering.key_cascade DEFERRABLE INITIALLY DEFERRED
+FOR EACH ROW WHEN (NEW.recheck IS NOT NULL) EXECUTE FUNCTION tiering.refuse_returned_key();

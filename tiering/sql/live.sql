@@ -109,13 +109,13 @@ BEGIN
         cause, format('Run `tiering install`, and `tiering convert %s` if it asks for that.', of_dataset));
 END $$;
 
--- Fail if moved rows refer to a deleted row by other columns than the lists in `known`, by which a view leaves such rows
+-- Fail if moved rows refer to a deleted row by other fields than the lists in `known`, by which a view leaves such rows
 -- out (lifecycle/schema/live_cascades.py). The policy or the foreign key may have changed since the delete.
 CREATE OR REPLACE FUNCTION live.check_cascades(of_root text, known jsonb, message text, hint text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF EXISTS (SELECT FROM tiering.table_evidence WHERE dataset ^@ (of_root || '/cascade ')
-                  AND state -> 'columns' NOT IN (SELECT jsonb_array_elements(known))) THEN
+                  AND state -> 'fields' NOT IN (SELECT jsonb_array_elements(known))) THEN
         RETURN live.refuse_stale(message, hint);
     END IF;
     RETURN true;

@@ -14,6 +14,7 @@ CREATE TABLE IF NOT EXISTS tiering.key_guard (
     object_id  oid     NOT NULL,
     shape      text    NOT NULL,
     definition text    NOT NULL,
+    field_ids  integer[] NOT NULL,   -- its columns in the moved rows
     field_id   integer,              -- its only column, if reads can use it for lookups
     time_sql   text,                 -- the time of the row `new`; null for a child table
     replaces   boolean NOT NULL,     -- a new row may replace a moved row
@@ -59,11 +60,11 @@ CREATE TABLE IF NOT EXISTS tiering.key_block (
 CREATE TABLE IF NOT EXISTS tiering.key_cascade (
     id       bigint      GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     dataset  text        NOT NULL,
-    guard    integer     NOT NULL,
-    columns  text[]      NOT NULL,
+    fields   integer[]   NOT NULL,   -- field IDs, which outlive a rename or a drop of their columns
     value    text[]      NOT NULL,
     begin_at timestamptz NOT NULL,
-    end_at   timestamptz NOT NULL
+    end_at   timestamptz NOT NULL,
+    recheck  text                    -- for a deferrable foreign key, a query for the deleted row
 );
 
 -- SQL for a 64-bit hash that is the same for equal values, in every session and after a restore. PostgreSQL's own

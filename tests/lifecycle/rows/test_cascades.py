@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 import psycopg2
 import pytest
 
+from tests.suites.hints.following import printed_command
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
@@ -68,8 +69,9 @@ def test_a_deleted_accounts_rows_are_gone_at_once_and_its_successor_inherits_not
             cursor.execute("SELECT count(*) FROM history.notes")
             assert cursor.fetchall() == before
         assert_reads_agree(shop, FAMILY, "history")
+        assert "tiering run" in shop.tiering("update", "orders", "--set", "customer = 3", "--where", "id = 1").err
         assert (
-            shop.ok("update", "orders", "--set", "customer = 1", "--where", "customer = 3", "--json").json["row_count"]
+            shop.ok("update", "orders", "--set", "total = 1", "--where", "customer = 3", "--json").json["row_count"]
             == 0
         )
         shop.ok("run", "--dataset", "orders", "--at", NOW)
@@ -110,6 +112,51 @@ def test_a_foreign_key_of_text_and_a_uuid_cascades(open_shop):
     shop.both("DELETE FROM accounts WHERE (name = 'Bob') = (id = md5('0')::uuid)")
     shop.assert_same_answer("events")
     assert shop.sql("SELECT count(*) FROM live.events") == shop.twin("SELECT count(*) FROM events") == [(1333,)]
+
+
+def test_a_deferred_foreign_key_cascades_unless_the_key_comes_back(open_shop):
+    change = "DROP TABLE IF EXISTS notes; UPDATE orders SET customer = 1 WHERE id > 600 AND customer = 8"
+    shop = open_shop(("orders",), change, CASCADE)
+    shop.move("orders", "hot-to-warm")
+    with pytest.raises(psycopg2.errors.ForeignKeyViolation, match="update the row instead"):
+        shop.own("DELETE FROM customers WHERE id = 8; INSERT INTO customers VALUES (8)")
+    shop.both("DELETE FROM customers WHERE id = 7; DELETE FROM orders WHERE customer = 7")  # in Django's order
+    shop.assert_same_answer("orders")
+    assert "tiering undo --delete" in shop.ok("run", "--dataset", "orders", "--at", NOW).err
+    shop.assert_same_answer("orders")
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["dropped", "replaced"])
+def test_a_cascade_outlives_its_column(open_shop, is_replaced):
+    shop = open_shop(PARENT_AND_CHILD, f"DROP TABLE IF EXISTS notes; {CASCADING}", CASCADE)
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    shop.both("DELETE FROM customers WHERE id = 7")
+    assert "yet to be deleted" in shop.tiering("convert", "orders", "--set", "customer = customer + 1").err
+    if is_replaced:
+        shop.both("ALTER TABLE orders ADD other int; UPDATE orders SET other = customer + 1")
+    shop.both("ALTER TABLE orders DROP customer")
+    if is_replaced:
+        shop.both("ALTER TABLE orders RENAME other TO customer")
+    assert "`cascade` names customer" in shop.ok("install").err
+    if is_replaced:
+        shop.ok("convert", "orders", "--set", "customer = customer_f3 + 1")
+    assert shop.tiering("query", "SELECT count(*) FROM items").code == 1
+    assert "60 moved rows" in shop.ok("run", "--dataset", "orders", "--at", NOW).err
+    shop.assert_same_answer(*PARENT_AND_CHILD)
+
+
+def test_the_hint_for_a_childs_own_foreign_key_brings_back_only_its_time_range(open_shop):
+    change = """DROP TABLE IF EXISTS notes; INSERT INTO customers VALUES (10);
+                ALTER TABLE items ADD giver int REFERENCES customers ON DELETE CASCADE;
+                UPDATE items SET giver = 10 WHERE id = 20"""
+    shop = open_shop(PARENT_AND_CHILD, change, months=2)
+    shop.move("orders", "hot-to-warm")
+    with pytest.raises(psycopg2.errors.ForeignKeyViolation) as refusal:
+        shop.own("DELETE FROM customers WHERE id = 10")
+    shop.ok(*printed_command(refusal.value.diag.message_hint, "untier", "orders", "--from"))
+    assert shop.count("orders") == 10 + 371
+    shop.both("DELETE FROM customers WHERE id = 10")
+    shop.assert_same_answer(*PARENT_AND_CHILD)
 
 
 def test_cascade_is_refused_with_two_databases(open_shop):

@@ -57,7 +57,7 @@ from tiering.model import Dataset, State, Unit
 from tiering.model.migration import OpenUpdate
 from tiering.model.text import plural
 from tiering.model.time_settings import TimeSettings
-from tiering.model.unfinished import Staleness, enclose_spans
+from tiering.model.unfinished import Staleness, UnfinishedWork, WorkKind, enclose_spans
 from tiering.policy.spans import add_span
 from tiering.query import list_tiered_tables
 from tiering.stores.ledger import table_evidence
@@ -70,6 +70,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory
 from tiering.stores.postgres.conversion import PREVIEW_ROWS, ConvertedValue
+from tiering.stores.postgres.moved_keys.cascades import list_awaited_columns
 from tiering.stores.postgres.time_settings import fetch_database_times
 
 
@@ -211,6 +212,10 @@ def _require_valid_change(
         )
     columns = read_layout(stores, dataset).require_compatible()
     with stores.hot.transaction("update", dataset.name) as connection:
+        # The updated rows could get a deleted row's key, and would then be deleted with the rows that refer to it.
+        if list_awaited_columns(connection, dataset, (c for c in columns if c.name in statement.expressions)):
+            work = UnfinishedWork(WorkKind.CASCADE, dataset.name)
+            raise errors.UnfinishedChange("update", dataset.name, work.cause, work.remedy)
         change = plan_change(
             connection, dataset, columns, statement.expressions, statement.condition, statement.triggers
         )

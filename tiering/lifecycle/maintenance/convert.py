@@ -57,6 +57,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
 from tiering.stores.postgres.conversion import ConvertedValue, RowConverter
+from tiering.stores.postgres.moved_keys.cascades import list_awaited_columns
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.time_settings import fetch_database_times
 
@@ -109,6 +110,7 @@ def convert_dataset(
     with begin_operation(stores, Operation.CONVERT, actor, [dataset]):
         _retire_missing_columns(stores, dataset, request.discarded)
         value_changes.require_no_open_update(stores, dataset, "convert")
+        _require_no_cascade(stores, dataset, request)
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
         evidence: TableEvidence = retry_while_moving(_record_request, stores, dataset, request, now, actor)
         layout = record_layout(stores, dataset, actor)
@@ -199,6 +201,21 @@ def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) 
             raise errors.IncompatibleColumns("untier", dataset.name, cause, remedy)
     if state.changes:
         convert_dataset(stores, dataset, ConvertRequest(), now, actor)
+
+
+def _require_no_cascade(stores: Stores, dataset: Dataset, request: ConvertRequest) -> None:
+    """Refuse to change the values by which the moved rows of a deleted row have yet to be found."""
+    layout = read_layout(stores, dataset)
+    columns = [*layout.retyped, *(column for column in layout.stored if column.name in request.expressions)]
+    with stores.hot.transaction("convert", dataset.name, read_only=True) as connection:
+        names = list_awaited_columns(connection, dataset, columns)
+    if names:
+        cause = f"moved rows that refer to a deleted row by {names[0]} have yet to be deleted"
+        hint = (
+            f"Revert the migration of that column. Run `tiering convert {dataset.name} --keep {shlex.quote(names[0])}` "
+            f"and `tiering run --dataset {dataset.name}`, and then repeat the migration."
+        )
+        raise errors.UnfinishedChange("convert", dataset.name, cause, hint)
 
 
 def _read_columns(stores: Stores, dataset: Dataset) -> tuple[str, list[LakeColumn]]:

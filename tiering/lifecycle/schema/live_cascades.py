@@ -43,8 +43,10 @@ class CascadeFilter:
         """Return a condition that fails every query while rows wait that the view does not leave out."""
         if not self.stores.is_one_database:
             return sql.SQL("true")
-        work = UnfinishedWork(WorkKind.CASCADE, self.helpers.dataset.root.name)
-        arguments = work.dataset, json.dumps(self.keys), work.cause, work.remedy
+        root = self.helpers.dataset.root
+        work = UnfinishedWork(WorkKind.CASCADE, root.name)
+        field_ids = [[column.field_id for column in self._find_columns(root, names)] for names in self.keys]
+        arguments = root.name, json.dumps(field_ids), work.cause, work.remedy
         return sql.SQL("live.check_cascades({}, {}, {}, {})").format(*map(sql.Literal, arguments))
 
     def row_condition(self) -> sql.Composable | None:
@@ -73,11 +75,11 @@ class CascadeFilter:
         root = self.helpers.dataset.root
         columns = self._find_columns(root, names)
         values = [sql.SQL(f"value[{place}]::{column.pg_type}") for place, column in enumerate(columns, 1)]
-        rows = sql.SQL("SELECT {}, {} FROM tiering.key_cascade WHERE dataset = {} AND columns = {}::text[]").format(
+        rows = sql.SQL("SELECT {}, {} FROM tiering.key_cascade WHERE dataset = {} AND fields = {}").format(
             sql.SQL(", ").join(values),
             self._as_times("begin_at", "end_at"),
             sql.Literal(root.name),
-            sql.Literal(list(names)),
+            sql.Literal([column.field_id for column in columns]),
         )
         deleted = self._add_function([*columns, *self._span_columns()], rows)
         return sql.SQL("(EXISTS (SELECT FROM {0}) AND ({1}) IN (SELECT {2} FROM {0}) AND {3})").format(

@@ -5,36 +5,40 @@ The functions run in the caller's transaction.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Dataset
+from tiering.model import Column, Dataset
 from tiering.stores.postgres.connection import execute, fetch
-from tiering.stores.postgres.partitions import regclass, relation_exists
+from tiering.stores.postgres.partitions import relation_exists
 
 
 @dataclass(frozen=True, slots=True)
 class Cascade:
-    """The moved rows from `begin` to `end` that have `values` in `columns`, and so refer to a deleted row."""
+    """The moved rows from `begin` to `end` that have `values` in some fields, and so refer to a deleted row."""
 
     number: int
-    columns: list[str]
+    field_ids: list[int]
     values: list[str]
     begin: datetime
     end: datetime
 
 
 def list_cascades(connection: Connection, dataset: Dataset) -> list[Cascade]:
-    """List a dataset's cascades, oldest first, with the present names of the columns."""
+    """List a dataset's cascades, oldest first."""
     if not relation_exists(connection, "tiering.key_cascade"):
         return []
-    statement = """SELECT id, coalesce((SELECT columns FROM tiering.list_keys(dataset, to_regclass(%s)) k
-                                        WHERE k.guard = c.guard LIMIT 1), columns), value, begin_at, end_at
-                   FROM tiering.key_cascade c WHERE dataset = %s ORDER BY id"""
-    return [Cascade(*row) for row in fetch(connection, statement, (regclass(dataset.hot_table), dataset.name))]
+    statement = "SELECT id, fields, value, begin_at, end_at FROM tiering.key_cascade WHERE dataset = %s ORDER BY id"
+    return [Cascade(*row) for row in fetch(connection, statement, (dataset.name,))]
+
+
+def list_awaited_columns(connection: Connection, dataset: Dataset, columns: Iterable[Column]) -> list[str]:
+    """Name those of some columns by whose values a cascade has yet to find its rows."""
+    field_ids = {field_id for cascade in list_cascades(connection, dataset) for field_id in cascade.field_ids}
+    return [column.name for column in columns if column.field_id in field_ids]
 
 
 def remove_cascades(connection: Connection, numbers: Collection[int]) -> None:

@@ -103,4 +103,6 @@ def describe_refused_deletes(connection: Connection, dataset: Dataset) -> Iterat
         text = f"Deleting a row of {key.checked_table} will fail while moved rows of {dataset.hot_table} refer to it."
         if not (dataset.parent or key.outlives):
             text += f" To delete those rows with it, add `cascade: [{key.columns[0]}]` to the dataset {dataset.name}."
+        elif dataset.parent:
+            text += " The error names the time ranges to bring back first."
         yield text

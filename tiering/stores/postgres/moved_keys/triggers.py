@@ -102,7 +102,8 @@ _CHECK_REFERENCE = """PERFORM tiering.check_reference(
         {0}, tiering.guarded_table(TG_RELID, TG_NAME), TG_OP = 'UPDATE', OLD, NEW);"""
 
 _GUARD_COLUMNS = (
-    "root, table_name, table_id, name, object_id, shape, definition, field_id, time_sql, replaces, has_key, cascades"
+    "root, table_name, table_id, name, object_id, shape, definition, field_ids, field_id, time_sql, replaces, has_key, "
+    "cascades"
 )
 
 
@@ -197,9 +198,10 @@ def _record_guards(
         has_key = key.is_plain and {*dataset.key, dataset.time_column} <= set(key.columns)
         values = (
             *(dataset.root.name, dataset.hot_table, key.table_id, key.name, key.object_id, key.shape, key.definition),
+            [by_name[name].field_id for name in key.columns],
             *(field_id, time_sql, dataset.late != "refuse", has_key, wanted[key.kind, key.name].cascades_in(dataset)),
         )
-        typed_values = "%s, %s, %s::oid, %s, %s::oid, %s, %s, %s::int, %s::text, %s, %s, %s"
+        typed_values = "%s, %s, %s::oid, %s, %s::oid, %s, %s, %s::int[], %s::int, %s::text, %s, %s, %s"
         if key.is_current and key.guard not in kept_guards.values():
             update = f"""UPDATE tiering.key_guard SET ({_GUARD_COLUMNS}) = ({typed_values})
                          WHERE id = %s AND ({_GUARD_COLUMNS}) IS DISTINCT FROM ({typed_values})"""
