@@ -155,15 +155,15 @@ def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Ca
 
 
 @pytest.mark.slow
-def test_one_unrecoverable_object_refuses_the_whole_restore(
+def test_one_unrecoverable_object_fails_the_restore_after_the_others_are_back(
     catalogue: Catalogue, world: InstalledTable, early_vault: Path
 ) -> None:
     take(catalogue, world)
     world.stores.objects.delete(data_keys(world))
     with pytest.raises(errors.NotFound, match="no copy was found of 1 object:"):
         restore(open_catalogue(early_vault), world)
-    assert data_keys(world) == []
-    assert restore(catalogue, world).from_vault == 2
+    assert len(data_keys(world)) == 1
+    assert restore(catalogue, world).from_vault == 1
 
 
 @pytest.mark.slow

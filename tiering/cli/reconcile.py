@@ -30,6 +30,14 @@ def reconcile(
             "files are given up.",
         ),
     ] = False,
+    relocate: Annotated[
+        bool,
+        typer.Option(
+            "--relocate",
+            help="Use the directory in TIERING_LAKE from now on, even if it is older than the recorded lake, or if "
+            "that still exists.",
+        ),
+    ] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
@@ -59,6 +67,7 @@ def reconcile(
             reapply_erasures,
             dry_run=dry_run,
             accept_loss=accept_loss,
+            relocates=relocate,
             progress=lambda subject, _, total: advance(1, subject, total),
         )
     for text in result.divergences:

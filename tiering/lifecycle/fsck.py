@@ -340,7 +340,8 @@ class _DatasetCheck:
                 self.stores.objects.stat(self.stores.key(self.stores.lake.metadata_location(name)))
             files = {f.location: f for f in self.stores.lake.files(name)} if exists else {}
         except errors.NotFound as exc:
-            yield FsckFinding(FindingCode.MISSING_METADATA, name, f"{exc.subject} is not in the bucket")
+            text = exc.cause if exc.subject == name else f"{exc.subject} is not in the bucket"
+            yield FsckFinding(FindingCode.MISSING_METADATA, name, text)
             return
 
         compacted_files = {file.location: file for file in self._list_compacted_files()}

@@ -211,7 +211,7 @@ def reconcile_restored(stores: Stores, now: datetime, actor: str, erase_again: E
                 "run `tiering recover --finish`."
             )
             raise errors.PermanentError("reconcile", "the stores", cause, hint)
-    return run_reconciliation(stores, now, actor, erase_again)
+    return run_reconciliation(stores, now, actor, erase_again, relocates=True)
 
 
 def start_new_chain(stores: Stores) -> None:

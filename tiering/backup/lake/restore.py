@@ -12,7 +12,7 @@ import io
 import logging
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -34,8 +34,10 @@ from tiering.errors import (
     NotFound,
 )
 from tiering.model.backup import StoredObject, StoreName
+from tiering.model.buckets import is_directory, location_url
 from tiering.model.text import plural
 from tiering.stores.ledger.lake_catalog import read_table_pointers
+from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.objects.s3 import has_lock
 from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres
@@ -83,17 +85,19 @@ def restore_in_place(
 ) -> RestoredLake:
     """Restore every missing or damaged S3 object that the Iceberg catalog or Tiering's metadata tables refer to.
 
-    `target` is what remains of the bucket, or an empty bucket with the same name. `is_approved` allows overwriting
-    damaged objects, which requires a versioned bucket. With `dry_run`, copies are located but not written. With
-    `allow_missing`, the objects that can be found are restored even if others cannot, and `tiering reconcile` must run
-    afterwards.
+    `target` is what remains of the bucket, an empty bucket with the same name, or an empty directory. `is_approved`
+    allows overwriting damaged objects, which requires a versioned bucket. With `dry_run`, copies are located but not
+    written. With `allow_missing`, an object without a copy is no error, and `tiering reconcile` must run afterwards.
 
     Raises:
-        NotFound: An object is neither in the bucket nor in the backups. Nothing was written.
+        NotFound: An object is neither in the bucket nor in the backups. The others were restored.
         HeldError: An object is damaged, and overwriting was not approved. Nothing was written.
         KeyMissing: The backups' encryption key is not configured.
     """
-    search = _CopySearch(catalogue, target, source, catalogue.vault.transfer.for_other_store(), scratch_dir)
+    with database.transaction("locate", "the lake", read_only=True) as connection:
+        recorded_urls = [f"{location_url(bucket)}/" for bucket in lake_buckets(connection) if is_directory(bucket)]
+    transfer = catalogue.vault.transfer.for_other_store()
+    search = _CopySearch(catalogue, target, recorded_urls, source, transfer, scratch_dir)
     table_pointers = read_table_pointers(database)
     references: dict[str, ObjectReference] = {}
     missing: list[str] = []
@@ -109,14 +113,6 @@ def restore_in_place(
 
     copies = [search.find(reference) for reference in references.values()]
     missing += [copy.reference.location for copy in copies if copy.where == "nowhere" and copy.reference.is_needed]
-    if missing and not allow_missing:
-        text = ", ".join(sorted(set(missing))[:QUOTED_LOCATIONS_MAX])
-        hint = (
-            "To restore the other objects and reconcile the stores, run `tiering recover --to latest --into "
-            "lake=in-place`. Alternatively, restore the catalog in PostgreSQL to "
-            f"{search.newest_inventory_time() or 'the time of a lake backup'} or earlier."
-        )
-        raise NotFound("restore", "lake", f"no copy was found of {plural(len(set(missing)), 'object')}: {text}", hint)
     damaged = [copy for copy in copies if copy.must_overwrite]
     if damaged and not is_approved:
         cause = (
@@ -133,6 +129,13 @@ def restore_in_place(
         for copy in copies:
             if copy.where in ("version", "vault"):
                 progress(search.put(copy), copy.reference.location)
+    if missing and not allow_missing:
+        text = ", ".join(sorted(set(missing))[:QUOTED_LOCATIONS_MAX])
+        hint = (
+            "The other objects were restored. Run `tiering reconcile`, which recovers the missing rows from older "
+            "copies, and lists any that are lost."
+        )
+        raise NotFound("restore", "lake", f"no copy was found of {plural(len(set(missing)), 'object')}: {text}", hint)
     counts = Counter(copy.where for copy in copies)
     # Superseded copies that no longer exist hold no live data, and are not counted.
     objects = len(copies) - counts["nowhere"]
@@ -179,18 +182,20 @@ class _VaultCopy:
 class _CopySearch:
     """Finds an intact copy of a lake object in the bucket, its older versions or the backups, in that order.
 
-    The backups' inventories are read once, on first use.
+    The backups' inventories are read once, on first use. `recorded_urls` are those of the directories in which the
+    ledger expects the objects. They differ from the target's if the lake is restored at another path.
     """
 
     catalogue: Catalogue
     target: Bucket
+    recorded_urls: Sequence[str]
     source: str
     transfer: Transfer
     scratch_dir: Path | None
 
     def find(self, reference: ObjectReference) -> _CopyLocation:
         """Find an intact copy of an S3 object: try the current version, then older versions, then the backups."""
-        key = self.target.key(reference.location)
+        key = self._key_of(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
         download = partial(self._fetch, key, "")
         must_overwrite = False
@@ -238,7 +243,7 @@ class _CopySearch:
     def put(self, copy: _CopyLocation) -> int:
         """Upload a copy to the bucket, and return its size in bytes."""
         assert copy.download is not None
-        key = self.target.key(copy.reference.location)
+        key = self._key_of(copy.reference.location)
         attributes = copy.attributes()
         may_lock = has_lock(attributes) and self.transfer.run(self.target.is_lockable)
         if has_lock(attributes) and not may_lock:
@@ -253,6 +258,12 @@ class _CopySearch:
                     raise
         return size
 
+    def _key_of(self, location: str) -> str:
+        for url in self.recorded_urls:
+            if location.startswith(url):
+                return location.removeprefix(url)
+        return self.target.key(location)
+
     def _attributes_of(self, key: str, version_id: str) -> Mapping[str, str] | None:
         try:
             return self.transfer.run(partial(self.target.read_attributes, key, version_id))
@@ -264,11 +275,6 @@ class _CopySearch:
         """Return the headers, storage class and lock that the newest backup has for this S3 key and hash."""
         copies = (copy.version for copy in self._vault_copies[key] if copy.version.sha256 == sha256)
         return next((version.attributes for version in copies if version.attributes is not None), None)
-
-    def newest_inventory_time(self) -> str:
-        """Return the time of the newest backup of the S3 buckets as text, or "" if there is no backup."""
-        entries = self.catalogue.newest_first(StoreName.LAKE, self.source)
-        return next((str(entry.backup.facts["moment"]) for entry in entries if entry.backup.facts), "")
 
     def _known_hash(self, key: str, size: int) -> str:
         """Return the hash that an S3 object should have, taken from its oldest backed-up version, or "" if none exists.

@@ -100,7 +100,7 @@ def move(
                 document |= asdict(copy_lake(stores, new_stores.objects, actor(), advance))
             save_variables(ENV_FILE, {"TIERING_LAKE": target})
             output.note(f"Delete {stores.lake_bucket} after the move: erasures and expiry no longer reach its files.")
-        result = run_reconciliation(new_stores, parse_time_option(None), actor(), reapply_erasures)
+        result = run_reconciliation(new_stores, parse_time_option(None), actor(), reapply_erasures, relocates=True)
     tables = reconciled_tables(result) if result.losses else ()
     output.emit(document | asdict(result), as_json, output.record_table("", document), *tables)
     if read_variables()[1].get("TIERING_LAKE", target) != target:

@@ -81,12 +81,13 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
     """
     if not stores.is_reconciling:
         _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require_no_divergence(operation)
-        if is_directory(stores.lake_bucket):
-            _require_recorded_directory(stores, operation)
 
 
 def _require_recorded_directory(stores: Stores, operation: str) -> None:
-    """Refuse an operation if the lake's directory was renamed, because all recorded files would seem to be gone."""
+    """Refuse an operation if the lake's directory was renamed, because all recorded files would seem to be gone.
+
+    It may also be somebody's copy, whose marks must neither be advanced nor be recorded as a sign of a restore.
+    """
     with stores.warm.transaction("locate", "the lake", read_only=True) as connection:
         location = sample_lake_file(connection)
     if location and not location.startswith(stores.location("lake/")):
@@ -337,7 +338,9 @@ class _MarkCheck:
 
     def _read_marks(self, name: str, holder: MarkHolder) -> HeldMarks:
         held_marks = holder.read(0 if self.is_thorough else self.state.confirmed.get(name, 0))
-        if name == LAKE and not held_marks.marks and (location := mark_ledger.lake_location(self.stores.warm)):
+        if name != LAKE or held_marks.marks or (self.stores.is_reconciling and is_directory(self.stores.lake_bucket)):
+            return held_marks
+        if location := mark_ledger.lake_location(self.stores.warm):
             # A lake without marks may be a wrong bucket setting rather than a restore. This call raises in that case.
             self.stores.key(location)
         return held_marks
@@ -406,6 +409,8 @@ class _MarkCheck:
         `self`.
         """
         ownership = self.stores.ownership
+        if is_directory(self.stores.lake_bucket) and not self.stores.is_reconciling:
+            _require_recorded_directory(self.stores, operation)
         # `require` writes a claim to the stores that lack one. While the stores diverge they are only surveyed, because
         # a replaced server must stay empty until it is restored.
         ownership.require(operation, () if self.found else self.holders, self.needs)

@@ -390,7 +390,7 @@ class _UnitUndo:
         if self.plan.is_missing and (add or remove):
             try:
                 published = {file.location for file in stores.lake.files(name)}
-            except errors.NotFound:
+            except errors.NotFound, errors.NotReconciled:
                 return
             published |= {part for file in list_compacted(self.connection, name) for part in file.parts}
             remove = [location for location in remove if location in published]

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 from typing import Protocol, cast
 
 from tiering import errors
@@ -24,10 +25,11 @@ from tiering.lifecycle.integrity import (
     settle_divergences,
     skip_used_ids,
 )
+from tiering.lifecycle.plan import LAKE
 from tiering.model import Dataset
 from tiering.model.buckets import describe_location, is_directory
 from tiering.model.kinds import select_by_kind
-from tiering.model.marks import Divergence
+from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
@@ -43,6 +45,7 @@ from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.ledger.versions import AGREEMENT_ACTION, read_ended_terms, read_term
+from tiering.stores.objects.lake_directory import LakeDirectory
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -69,6 +72,7 @@ def run_reconciliation(
     *,
     dry_run: bool = False,
     accept_loss: bool = False,
+    relocates: bool = False,
     progress: Progress = lambda *_: None,
 ) -> Reconciled:
     """Correct Tiering's metadata to match the stored data after a restore, and let data moves run again.
@@ -78,6 +82,8 @@ def run_reconciliation(
 
     If a time range on S3 has lost some or all of its rows, its metadata is left unchanged, so that queries over it
     fail. That lasts until its file is restored, or until `accept_loss` accepts the remaining rows.
+
+    `relocates` confirms that the configured directory replaces the recorded lake, even if it could be somebody's copy.
 
     Raises:
         NotOwner: The database is a copy, or the buckets and MongoDB belong to another installation.
@@ -93,6 +99,8 @@ def run_reconciliation(
         divergences = find_divergences(stores)
         if not divergences and not _is_installed(stores):
             return Reconciled((), (), ())
+        if not relocates:
+            _require_no_stray_copy(stores, divergences)
         texts = tuple(divergence.text for divergence in divergences)
 
         # If the marks agree, a dry run comes first, so that moves are paused only if something needs a repair.
@@ -132,6 +140,24 @@ def _require_owner(stores: Stores, *, dry_run: bool) -> None:
         stores.ownership.require("reconcile", EVERY_STORE)
     elif refusal := stores.ownership.survey(EVERY_STORE).refusal:
         raise refusal.error("reconcile")
+
+
+def _require_no_stray_copy(stores: Stores, divergences: Sequence[Divergence]) -> None:
+    """Refuse to point the ledger at a directory that may be a copy of a lake which is still in use."""
+    if not (is_directory(stores.lake_bucket) and _is_installed(stores)):
+        return
+    with stores.warm.transaction("locate", "the lake", read_only=True) as connection:
+        old_buckets = sorted(lake_buckets(connection) - {stores.lake_bucket})
+    is_behind = any((found.store, found.kind) == (LAKE, DivergenceKind.BEHIND) for found in divergences)
+    for bucket in old_buckets:
+        if is_behind or (is_directory(bucket) and LakeDirectory(Path(bucket)).is_in_use()):
+            state = "lacks the latest changes of" if is_behind else "is not the only copy of"
+            cause = f"the directory {stores.lake_bucket} {state} the lake {bucket}, which this database uses"
+            hint = (
+                "If that lake is still in use, correct TIERING_LAKE or TIERING_HOT_PG_URL. If this directory is to "
+                "replace it, run `tiering reconcile --relocate`."
+            )
+            raise errors.NotReconciled("reconcile", "the lake", cause, hint)
 
 
 def _is_installed(stores: Stores) -> bool:

@@ -70,7 +70,7 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
     parameters = {"application_name": "tiering", "connect_timeout": 5} | parse_url(database_url, "lake catalog")
     track = partial(track_session, url=database_url)
-    settings = {"search_path": CATALOG_SCHEMA, "client_encoding": "UTF8", **SILENCE_SETTINGS}
+    settings = {"search_path": CATALOG_SCHEMA, "client_encoding": "UTF8", "statement_timeout": "0", **SILENCE_SETTINGS}
     connect = partial(open_session, parameters, settings, track)
     catalog = StagingCatalog(
         CATALOG,

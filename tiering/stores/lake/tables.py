@@ -9,21 +9,17 @@ This module neither writes data files nor deletes anything. The cleanup job dele
 
 from __future__ import annotations
 
-import logging
 import uuid
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 
 import psycopg2
-import pyarrow as pa
-import pyarrow.parquet as pq
 from psycopg2.extensions import connection as Connection
-from pyarrow.lib import ArrowException
-from pyiceberg.exceptions import NoSuchTableError, TableAlreadyExistsError
+from pyiceberg.exceptions import NoSuchTableError, TableAlreadyExistsError, ValidationError
 from pyiceberg.manifest import DataFile, ManifestContent, ManifestFile
-from pyiceberg.schema import Schema
 from pyiceberg.serializers import ToOutputFile
 from pyiceberg.table import Table
 from pyiceberg.table.metadata import TableMetadata, TableMetadataV2
@@ -36,14 +32,14 @@ from pyiceberg.table.update import (
     SetPropertiesUpdate,
     TableUpdate,
 )
-from pyiceberg.types import DateType, DecimalType, TimestampType, TimestamptzType, UUIDType
+from pyiceberg.types import UUIDType
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
+from tiering.errors import AlreadyExists, CommitConflict, NotFound, SettingsError
 from tiering.model import Column, Span
 from tiering.stores.advisory_locks import LAKE_CATALOG_KEY
-from tiering.stores.arrow.types import EXACT_FIELD_ID, read_file_fields
-from tiering.stores.hints import FSCK_HINT, RETRY_HINT, RETRY_OR_REPORT_HINT
+from tiering.stores.arrow.types import EXACT_FIELD_ID
+from tiering.stores.hints import FSCK_HINT, RETRY_HINT
 from tiering.stores.lake.catalog import (
     CATALOG,
     NAMESPACE,
@@ -55,6 +51,7 @@ from tiering.stores.lake.catalog import (
     manifest_may_hold,
     open_catalog,
 )
+from tiering.stores.lake.data_files import describe_data_file
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.schema import (
     NO_PURGE,
@@ -69,9 +66,6 @@ from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors, translate_error
 
 _EVOLVE_ATTEMPTS = 3
-
-# pyiceberg would warn on the terminal about every column of long strings, since these have no bounds.
-logging.getLogger("pyiceberg.io.pyarrow").addFilter(lambda record: "statistics missing" not in str(record.msg))
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +200,7 @@ class IcebergLake:
         """
         table = self._load_table(dataset)
         distinct_files = {file.location: file for file in add}
-        added = [self._build_data_file(table, file) for file in distinct_files.values()]
+        added = [describe_data_file(table, file) for file in distinct_files.values()]
         removed = self._find_data_files(table, list(remove))
         # A name identifies its content, and so one partition. Manifests of other partitions are not read.
         live_files = self._live_data_files(
@@ -320,7 +314,7 @@ class IcebergLake:
         table = self._load_table(dataset)
         if (snapshot := table.current_snapshot()) is None:
             return [table.metadata_location]
-        with _map_errors("read manifests", dataset):
+        with _reading_metadata("read manifests", dataset):
             manifests = [manifest.manifest_path for manifest in snapshot.manifests(table.io)]
         return [table.metadata_location, snapshot.manifest_list, *manifests]
 
@@ -334,7 +328,7 @@ class IcebergLake:
         table = self._load_table(dataset)
         locations = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
         locations |= {statistics.statistics_path for statistics in table.metadata.statistics}
-        with _map_errors("list lake objects", dataset):
+        with _reading_metadata("list lake objects", dataset):
             manifests = dict[str, ManifestFile]()  # mostly shared between snapshots, so decode each once
             for snapshot in table.metadata.snapshots:
                 locations.add(snapshot.manifest_list)
@@ -410,7 +404,7 @@ class IcebergLake:
         return True
 
     def _load_table(self, dataset: str) -> Table:
-        with _map_errors("open lake table", dataset):
+        with _reading_metadata("open lake table", dataset):
             return self._catalog.load_table((NAMESPACE, dataset))
 
     def _live_data_files(
@@ -418,7 +412,7 @@ class IcebergLake:
     ) -> Iterator[DataFile]:
         """Yield the current snapshot's data files, from the manifests that `is_wanted` accepts."""
         snapshot = table.current_snapshot()
-        with _map_errors("read manifests", table.name()[-1]):
+        with _reading_metadata("read manifests", table.name()[-1]):
             for manifest in snapshot.manifests(table.io) if snapshot else ():
                 if manifest.content == ManifestContent.DATA and is_wanted(manifest):
                     yield from self._catalog.data_files(manifest, table.io)
@@ -433,104 +427,16 @@ class IcebergLake:
                 )
         return [live_files[location] for location in locations]
 
-    def _build_data_file(self, table: Table, file: LakeFile) -> DataFile:
-        """Read a new file's footer and check its size and row count."""
-        # Imported here because it imports pandas (50 MB), which a process that only copies rows does not need.
-        from pyiceberg.io.pyarrow import parquet_file_to_data_file
 
-        try:
-            metadata = _metadata_for_file(table, file.location)
-            try:
-                data_file = parquet_file_to_data_file(table.io, metadata, file.location)
-            except OverflowError:
-                data_file = parquet_file_to_data_file(table.io, _without_time_bounds(metadata), file.location)
-            _drop_partial_bounds(table, metadata, data_file)
-        except ArrowException as exc:
-            raise CorruptCopy(
-                "add to lake", file.location, f"the file is not readable as Parquet: {exc}", RETRY_OR_REPORT_HINT
-            ) from exc
-        except (ValueError, TypeError, KeyError) as exc:
-            raise SchemaMismatch(
-                "add to lake",
-                file.location,
-                " ".join(str(exc).split()),
-                f"The file's columns do not match the lake table. {FSCK_HINT}",
-            ) from exc
-        if (data_file.file_size_in_bytes, data_file.record_count) != (file.size_bytes, file.row_count):
-            cause = (
-                f"the stored file contains {data_file.record_count} rows in {data_file.file_size_in_bytes} bytes, but "
-                f"Tiering expected {file.row_count} rows in {file.size_bytes} bytes"
-            )
-            raise CorruptCopy("add to lake", file.location, cause, RETRY_OR_REPORT_HINT)
-        return data_file
-
-
-def _metadata_for_file(table: Table, location: str) -> TableMetadata:
-    """Return the table's metadata, adjusted to the column names and decimal types of one Parquet file.
-
-    pyiceberg uses these names and types to read the file's statistics. They differ from the table's if the file
-    predates a column change, for example when a compacted file is replaced by the files that it was made from.
-    """
-    metadata = table.metadata
-    variants = {(f.field_id, (f.name, f.field_type)) for schema in metadata.schemas for f in schema.fields}
-    # The dictionary has one entry per field id, so the sizes differ if a field ever had another name or type.
-    is_unchanged = len(variants) == len(dict(variants))
-    if is_unchanged and metadata.snapshots:  # a table that a reconcile has just rebuilt lacks its earlier schemas
-        return metadata
-    with table.io.new_input(location).open() as file:
-        file_fields = read_file_fields(file)  # type: ignore[arg-type]
-    if is_unchanged and all(
-        file_fields[number].name == name for number, (name, _) in variants if number in file_fields
-    ):
-        return metadata
-
-    fields = []
-    for field in table.schema().fields:
-        if field.field_id not in file_fields:
-            continue
-        name = file_fields[field.field_id].name
-        kind = file_fields[field.field_id].type
-        stored_type = DecimalType(kind.precision, kind.scale) if pa.types.is_decimal(kind) else field.field_type
-        fields.append(field.model_copy(update={"name": name, "field_type": stored_type}))
-    return metadata.model_copy(update={"schemas": [Schema(*fields, schema_id=metadata.current_schema_id)]})
-
-
-def _without_time_bounds(table: TableMetadata) -> TableMetadata:
-    """Return a copy of the metadata that disables bounds for date and time columns, except the partition column.
-
-    pyiceberg reads bounds as Python dates, which end at year 9999; PostgreSQL's do not. The statistics inside the file
-    are unaffected, so readers can still use those.
-    """
-    sources = {field.source_id for field in table.spec().fields}
-    time_types = (DateType, TimestampType, TimestamptzType)
-    time_columns = [
-        field.name
-        for field in table.schema().fields
-        if isinstance(field.field_type, time_types) and field.field_id not in sources
-    ]
-    properties = {f"write.metadata.metrics.column.{name}": "counts" for name in time_columns}
-    return table.model_copy(update={"properties": {**table.properties, **properties}})
-
-
-def _drop_partial_bounds(table: Table, metadata: TableMetadata, data_file: DataFile) -> None:
-    """Remove column bounds that do not cover the whole file; readers would skip the file and miss rows.
-
-    Arrow omits a row group's min and max if either exceeds 4 KB, and pyiceberg then derives the file's bounds from the
-    remaining row groups.
-    """
-    if len(data_file.split_offsets or ()) < 2:  # with one row group, the bounds are complete or absent
-        return
-    from pyiceberg.io.pyarrow import parquet_path_to_id_mapping
-
-    with table.io.new_input(data_file.file_path).open() as footer:
-        groups = pq.read_metadata(footer)
-    ids = parquet_path_to_id_mapping(metadata.schema())
-    for group in map(groups.row_group, range(groups.num_row_groups)):
-        for column in map(group.column, range(groups.num_columns)):
-            statistics = column.statistics
-            if statistics is not None and not statistics.has_min_max and statistics.null_count != column.num_values:
-                for bounds in (data_file.lower_bounds, data_file.upper_bounds):
-                    (bounds or {}).pop(ids[column.path_in_schema], None)
+@contextmanager
+def _reading_metadata(operation: str, dataset: str) -> Iterator[None]:
+    """Report metadata that cannot be parsed as missing. It is derived from the ledger, and can be built again."""
+    try:
+        with _map_errors(operation, dataset):
+            yield
+    except (ValueError, LookupError, TypeError, EOFError, zlib.error, ValidationError) as exc:
+        cause = f"a metadata file of its Iceberg table is damaged ({type(exc).__name__})"
+        raise NotFound(operation, dataset, cause, "Run `tiering reconcile`, which builds the metadata again.") from exc
 
 
 @contextmanager

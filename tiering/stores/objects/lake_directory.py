@@ -123,6 +123,13 @@ class LakeDirectory(ObjectDirectory, PlainBucket):
                 hint = "If the lake has moved, correct TIERING_LAKE. Otherwise remove the file."
                 raise errors.CorruptCopy("read", str(self.move_file), cause, hint) from exc
 
+    def is_in_use(self) -> bool:
+        """Return whether the directory is a lake that has not been moved to another location."""
+        if not os.path.exists(self.root / self.marker):
+            return False
+        move = self.read_move()
+        return move is None or move.phase is not MovePhase.COPIED
+
     def record_move(self, move: LakeMove) -> None:
         """Durably record how far a move to another location has come."""
         with self._map_errors("write", _MOVE_FILE):
