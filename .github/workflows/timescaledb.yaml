@@ -16,7 +16,7 @@ jobs:
     container:
       # The tests start their own servers from this image's programs, whose initdb preloads the extension.
       # Unlike timescale/timescaledb, it has glibc, which our wheels and the other servers need.
-      image: timescale/timescaledb-ha:pg17-ts2.29
+      image: timescale/timescaledb-ha:pg17-ts2.32
       options: --user root --init --shm-size 2g
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends git make

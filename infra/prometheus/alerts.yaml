@@ -322,6 +322,15 @@ groups:
       summary: Rows are past their retention, but do not expire, because the date is not confirmed.
       description: Check the clocks, and then run `tiering confirm-date TODAY`, with today's date as YYYY-MM-DD.
       runbook: docs/runbooks/alerts.md#retentionoverdue
+  - alert: MovedTooEarly
+    expr: tiering_moved_too_early > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: Rows that are younger than the policy's age have moved, so your application does not see them.
+      description: Check the clocks. `tiering doctor` prints the `tiering untier` command that brings the rows back.
+      runbook: docs/runbooks/alerts.md#movedtooearly
   - alert: AgeRuleMissing
     expr: tiering_age_rule_missing > 0
     for: 0s

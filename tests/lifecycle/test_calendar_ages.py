@@ -9,6 +9,7 @@ from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
 from tests.support.undone import lose_databases
 from tiering.context import open_current_stores
+from tiering.monitor.early_moves import check_early_moves
 from tiering.monitor.overdue_rows import collect_overdue_rows
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.stores.ledger.confirmed_time import put_confirmed_time, read_clock
@@ -91,6 +92,29 @@ datasets:
     assert (tiers(site, "clicks"), site.query("SELECT count(*) FROM clicks")) == (["cold"], [(9,)])
     site.move("clicks", "expire")
     assert site.query("SELECT count(*) FROM clicks") == [(0,)]
+
+
+def test_a_run_with_a_wrong_time_has_no_lasting_effect(create):
+    site = create()
+    site.ok("run", "--at", NOW + timedelta(days=400))
+    assert site.count("t") == 0
+    site.both(f"INSERT INTO t VALUES (99, '{NOW - timedelta(days=1)}', 0, 'new')")
+    site.ok("run", "--at", NOW)
+    assert site.count("t") == 1
+
+    with site.entered(), open_current_stores() as stores:
+        firing = firing_keys(evaluate_rules({}, collect_overdue_rows(stores, NOW).values, 0))
+        [remark] = check_early_moves(stores, NOW)
+    assert firing == [("MovedTooEarly", "t")]
+    follow(site, remark.remedy, "untier", "--from")
+    follow(site, remark.remedy, "untier", "--resume-tiering")
+    site.ok("run", "--at", NOW)
+    young = "SELECT id FROM t WHERE at > '2026-04-01Z' ORDER BY id"
+    assert site.own(young) == site.twin(young)
+    assert site.count("t") > 1
+    site.assert_same_answer("t")
+    with site.entered(), open_current_stores() as stores:
+        assert not list(check_early_moves(stores, NOW))
 
 
 def test_a_jump_of_the_clock_holds_expiry_back_until_a_person_confirms_the_date(create):

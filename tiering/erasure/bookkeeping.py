@@ -32,6 +32,7 @@ COLUMNS_WITH_NUMBERS = frozenset(
         "tiering.late_unit.unused",
         "tiering.move.details",
         "tiering.move.stage_seconds",
+        "tiering.schema_version.version_num",
         "tiering.table_evidence.sample",
         "tiering.table_evidence.state",
         "tiering.trash.field_ids",

@@ -44,6 +44,7 @@ from tiering.monitor.api import Check
 from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities, check_lake_directory
 from tiering.monitor.catalogs import check_catalogs
+from tiering.monitor.early_moves import check_early_moves
 from tiering.monitor.health import check_alerts
 from tiering.monitor.linked_rows import check_linked_rows
 from tiering.monitor.orchestration import SECRETS, examine_prefect
@@ -176,6 +177,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if is_installed:
             yield from _run_check("policy", partial(check_waiting_rows, stores, datetime.now(UTC)))
             yield from _run_check("policy", partial(check_overdue_rows, stores, datetime.now(UTC)))
+            yield from _run_check("policy", partial(check_early_moves, stores, datetime.now(UTC)))
             yield from _run_check("ledger", partial(check_catalogs, stores))
             yield from _run_check("policy", partial(check_backup_traffic, settings, stores))
         yield from check_schedules(stores, settings.policies)

@@ -19,6 +19,7 @@ from tiering.model.choices import AgeFrom
 from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
+from tiering.monitor.early_moves import count_early_moves
 from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.stores.ledger.installation import is_ledger_installed
@@ -41,11 +42,11 @@ def check_overdue_rows(stores: Stores, now: datetime) -> Iterator[DoctorRemark]:
 
 
 def collect_overdue_rows(stores: Stores, now: datetime) -> Sample:
-    """Collect the metrics `retention_overdue` and `age_rule_missing`."""
+    """Collect the metrics `retention_overdue`, `age_rule_missing` and `moved_too_early`."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if not is_ledger_installed(connection):
             return Sample({})
-    values = {}
+    values = count_early_moves(stores, now)
     for dataset in _list_aging_datasets(stores):
         values[Series("age_rule_missing", dataset.name)] = float(bool(_find_missing_rule(stores, dataset, now)))
         if dataset.policy.retention and dataset.has_rows:  # a survey of files reads every object's record

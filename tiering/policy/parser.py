@@ -588,6 +588,8 @@ def _load_yaml(text: str, at: PolicyKey) -> object:
     except yaml.MarkedYAMLError as exc:
         line = f" in line {exc.problem_mark.line + 1}" if exc.problem_mark else ""
         raise at.error(f"the file is not YAML{line}: {exc.problem}") from None
+    except RecursionError:
+        raise at.error(f"the YAML is nested too deeply. Use at most {_DEPTH_MAX} levels") from None
     except (yaml.YAMLError, ValueError) as exc:
         raise at.error(f"the file is not YAML: {exc}") from None
 

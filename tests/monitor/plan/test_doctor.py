@@ -23,8 +23,13 @@ UNHEALTHY = {
     "PostgreSQL 19": (check_postgres("pg", PostgresFacts(190000, programs=19)), DoctorVerdict.LIMIT, "version is 18"),
     "TimescaleDB 2.30": (
         check_postgres("pg", PostgresFacts(180001, programs=18, timescaledb="2.30.0-dev")),
+        DoctorVerdict.PROBLEM,
+        "Upgrade to 2.32.3",
+    ),
+    "TimescaleDB 2.33": (
+        check_postgres("pg", PostgresFacts(180001, programs=18, timescaledb="2.33.0")),
         DoctorVerdict.LIMIT,
-        "version is 2.29",
+        "version is 2.32",
     ),
     "MongoDB 8.2": (check_mongo("mongo", MongoFacts("8.2.1")), DoctorVerdict.LIMIT, "version is 8.0"),
     "Redis 9": (check_redis("redis", RedisFacts("Redis 9.0.0")), DoctorVerdict.LIMIT, "version is 8"),

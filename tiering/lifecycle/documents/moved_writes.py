@@ -76,6 +76,8 @@ def update_validator(stores: Stores, dataset: Dataset, *, keeps_ids: bool = Fals
         records = stores.ledger.units(dataset.name, fingerprints=False)
         units = [move.unit for move in moves if move.transition is Transition.HOT_TO_WARM]
         units += [record.unit for record in records if record.tier in (Tier.WARM, Tier.COLD)]
+        # A range that a wrong clock has moved may still be receiving new documents. Conflicts then protect it.
+        units = [unit for unit in units if unit.end <= datetime.now(UTC)]
         refused: list[Filter] = []
         if units and dataset.late != "replace":
             greatest_id = _ensure_greatest_id(stores, dataset)

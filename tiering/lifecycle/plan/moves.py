@@ -107,6 +107,17 @@ class _UnitCase:
         return self.clock.is_past(self.home.unit.end, span, self.clock.reference)
 
     @property
+    def has_moved_early(self) -> bool:
+        """Whether a moved time range is too young to leave the hot tier, as after a run with a wrong clock.
+
+        A child's late rows have already left their table, with their parents.
+        """
+        age = self.dataset.policy.hot_age
+        if age is None or self.dataset.parent:
+            return False
+        return not self.clock.is_past(self.home.unit.end, age, on_clock(self.dataset, self.clock.now))
+
+    @property
     def is_past_retention(self) -> bool:
         return is_past_retention(self.dataset, self.home.unit, self.clock.expiry_reference)
 
@@ -365,7 +376,7 @@ def _next_transition(case: _UnitCase) -> Transition | None:
         else:
             step = None
         return step if residence.late_count else None
-    if residence.late_count and not _needs_restore(residence):
+    if residence.late_count and not _needs_restore(residence) and not case.has_moved_early:
         # Merge even before an expiry, or the late rows would outlive their unit.
         return Transition.MERGE
     if may_expire:
@@ -444,6 +455,9 @@ def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
             f"{plural(residence.late_count, 'late row')} waiting: the merge needs its object restored from deep archive"
         )
         reasons.append(Reason("deep_archive", f"{text}: {_rehydrate_command(residence.unit)}"))
+    elif residence.late_count and residence.tier is not Tier.HOT and case.has_moved_early:
+        text = f"{plural(residence.late_count, 'late row')} staying in the hot tier until the time range is old enough"
+        reasons.append(Reason("moved_early", text))
     if next_step := _next_step(case):
         reasons.append(_waiting_reason(*next_step, case))
     elif not reasons:

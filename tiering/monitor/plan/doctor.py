@@ -22,7 +22,7 @@ POSTGRES_MIN = 14
 POSTGRES_INCREMENTAL_MIN = 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
-NEWEST_TESTED = {"PostgreSQL": (18,), "TimescaleDB": (2, 29), "MongoDB": (8, 0), "Redis": (8, 8), "Valkey": (9,)}
+NEWEST_TESTED = {"PostgreSQL": (18,), "TimescaleDB": (2, 32), "MongoDB": (8, 0), "Redis": (8, 8), "Valkey": (9,)}
 """The newest release series of each server in docs/reference/servers.md."""
 
 WAL_SENDERS_MIN = 4
@@ -97,6 +97,9 @@ def check_postgres(
     if facts.timescaledb and version_remark.verdict is DoctorVerdict.OK:
         version = tuple(map(int, re.findall(r"\d+", facts.timescaledb)))
         version_remark = _check_tested(server, "TimescaleDB", version, name)
+        if (2, 28, 1) <= version < (2, 32):  # TimescaleDB's issue 10902
+            text = f"{name}: an UPDATE or DELETE of a hypertable can skip a row that another session is updating"
+            version_remark = DoctorRemark(server, "version", DoctorVerdict.PROBLEM, text, "Upgrade to 2.32.3 or later.")
     yield version_remark
     ok_text = "the server is a primary, keeps session settings, and lets Tiering's role create schemas"
     yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), ok_text)

@@ -93,6 +93,7 @@ METRICS = (
     MetricDefinition("missing_rights", "count", "store", "Metrics that the monitor is not permitted to read."),
     MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
     MetricDefinition("retention_overdue", "count", "dataset", "1 if rows are past their retention, but do not expire."),
+    MetricDefinition("moved_too_early", "count", "dataset", "Moved time ranges that are not yet due to move."),
     MetricDefinition("age_rule_missing", "count", "dataset", "1 if rows wait until the policy has `age_from`."),
     MetricDefinition("unfinished_operations", "count", "dataset", "Operations on a dataset that stopped halfway."),
     MetricDefinition("document_conflicts", "count", "dataset", "Hot documents that conflict with a moved version."),
