@@ -93,8 +93,9 @@ def _delete_rows(stores: Stores, dataset: Dataset, cascades: Sequence[Cascade], 
     if deleted.undo_until:
         rows = plural(deleted.row_count, "moved row")
         messages.append(
-            f"Deleted {rows} of {dataset.name} that referred to deleted rows. To bring them back, insert those rows "
-            f"again, and run `tiering undo --delete {deleted.number}` before {format_time(deleted.undo_until)}."
+            f"Deleted {rows} of {dataset.name} that referred to deleted rows. To bring them back, insert the "
+            f"referenced rows again, and run `tiering undo --delete {deleted.number}` before "
+            f"{format_time(deleted.undo_until)}."
         )
     if held_units:
         messages.append(f"Moved rows of {dataset.name} that refer to deleted rows wait for the end of a legal hold.")

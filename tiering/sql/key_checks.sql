@@ -227,10 +227,11 @@ BEGIN
         RETURN;
     END IF;
     IF guarded.cascades AND NOT is_update THEN
+        SET CONSTRAINTS tiering.key_stays_deleted DEFERRED;  -- the transaction may have made all of them immediate
         INSERT INTO tiering.key_cascade (dataset, fields, value, begin_at, end_at, recheck)
         SELECT guarded.dataset, guarded.field_ids, array_agg(value ORDER BY place), lower(ranges), upper(ranges),
                (SELECT 'SELECT FROM ' || referenced::regclass || ' WHERE ' FROM pg_constraint
-                WHERE oid = reference.object_id AND condeferrable AND confdeltype = 'a')
+                WHERE oid = reference.object_id AND confdeltype = 'a')
                || string_agg(format('%I = %L', name, value), ' AND ')
         FROM unnest(reference.checked_columns) WITH ORDINALITY AS u (name, place),
              LATERAL (SELECT to_jsonb(old) ->> name) AS v (value)
@@ -260,7 +261,7 @@ BEGIN
                             guarded.root, reference.columns[1]) END;
 END $body$;
 
--- Under a deferred foreign key, a transaction may delete a row and insert it again. Nothing shows whether it meant to
+-- Under NO ACTION, a transaction may delete a row and insert it again. Nothing shows whether it meant to
 -- keep the moved rows that refer to it, as plain SQL would, or to delete them, as Django would.
 CREATE OR REPLACE FUNCTION tiering.refuse_returned_key() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$

@@ -64,7 +64,7 @@ CREATE TABLE IF NOT EXISTS tiering.key_cascade (
     value    text[]      NOT NULL,
     begin_at timestamptz NOT NULL,
     end_at   timestamptz NOT NULL,
-    recheck  text                    -- for a deferrable foreign key, a query for the deleted row
+    recheck  text                    -- for a foreign key with NO ACTION, a query for the deleted row
 );
 
 -- SQL for a 64-bit hash that is the same for equal values, in every session and after a restore. PostgreSQL's own

@@ -118,8 +118,15 @@ def test_a_deferred_foreign_key_cascades_unless_the_key_comes_back(open_shop):
     change = "DROP TABLE IF EXISTS notes; UPDATE orders SET customer = 1 WHERE id > 600 AND customer = 8"
     shop = open_shop(("orders",), change, CASCADE)
     shop.move("orders", "hot-to-warm")
-    with pytest.raises(psycopg2.errors.ForeignKeyViolation, match="update the row instead"):
-        shop.own("DELETE FROM customers WHERE id = 8; INSERT INTO customers VALUES (8)")
+    again = "DELETE FROM customers WHERE id = 8; INSERT INTO customers VALUES (8)"
+    for statements in (
+        again,
+        f"SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS orders_customer_fkey DEFERRED; {again}",
+        """ALTER TABLE orders ALTER CONSTRAINT orders_customer_fkey NOT DEFERRABLE;
+           WITH gone AS (DELETE FROM customers WHERE id = 8 RETURNING id) INSERT INTO customers TABLE gone""",
+    ):
+        with pytest.raises(psycopg2.errors.ForeignKeyViolation, match="update the row instead"):
+            shop.own(statements)
     shop.both("DELETE FROM customers WHERE id = 7; DELETE FROM orders WHERE customer = 7")  # in Django's order
     shop.assert_same_answer("orders")
     assert "tiering undo --delete" in shop.ok("run", "--dataset", "orders", "--at", NOW).err
