@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from bson import ObjectId
@@ -256,6 +256,19 @@ def test_ids_that_deep_archive_would_hide_stop_the_moves(site):
     site.declare(f"{archive}, acknowledge: [deep_archive]")
     site.move("hits", "hot-to-warm")
     assert site.hits.count_documents({}) == 1
+    site.declare(archive)
+    assert site.metrics(collect_obstacles) == {"dataset_obstacles": 1}
+
+
+def test_a_range_that_has_moved_too_early_accepts_only_new_documents(site):
+    now = datetime.now(UTC)
+    site.hits.insert_one({"at": now, "n": 1000})
+    site.ok("install")
+    site.ok("run", "hot-to-warm", "--at", now + timedelta(days=200))
+    with refused():
+        site.hits.update_one({"at": now}, {"$inc": {"n": 1}}, upsert=True)
+    site.hits.insert_one({"at": datetime.now(UTC) + timedelta(seconds=1), "n": 1})
+    assert site.total() == 1001
 
 
 def test_the_client_replaces_a_moved_document_without_a_conflict(site):

@@ -223,8 +223,8 @@ class DocumentReader:
         ):
             cause = "these documents can have older versions in the lake, which this client cannot read"
             hint = (
-                "Install the extra `cold`, and give the client the lake's settings. If your application never writes "
-                "the `_id` of a moved document again, you can set `late: accept` instead."
+                "Install the extra `cold`, and give the client the lake's settings. If your application never "
+                "upserts or rewrites an old document, you can set `late: accept` instead."
             )
             raise errors.SettingsError("read", dataset.name, cause, hint)
         read.corrected |= {sort_key(doc["_id"]): doc["_id"] for doc in await find_ids()}

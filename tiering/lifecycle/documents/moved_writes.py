@@ -51,10 +51,19 @@ def require_transactions(source: DatasetCollection) -> None:
 
 
 def record_leaving_ids(stores: Stores, dataset: Dataset, keys: Iterable[bytes]) -> None:
-    """Record the greatest ObjectId among the `_id`s of documents that are about to leave the hot collection."""
-    greatest_key = max((key for key in keys if key[0] == OBJECT_ID), default=None)
+    """Record the greatest ObjectId that is about to leave the hot collection, and whether any other `_id` is."""
+    greatest_key = b""
+    has_other_ids = False
+    for key in keys:
+        if key[0] == OBJECT_ID:
+            greatest_key = max(greatest_key, key)
+        else:
+            has_other_ids = True
     if greatest_key and (greatest_id := ObjectId(greatest_key[1:])) > _ensure_greatest_id(stores, dataset):
         write_records.raise_greatest_id(stores.hot_documents, dataset.hot_collection, greatest_id)
+    if has_other_ids and not write_records.have_other_ids_moved(stores.hot_documents, dataset.hot_collection):
+        _ensure_greatest_id(stores, dataset)
+        write_records.note_other_ids(stores.hot_documents, dataset.hot_collection)
 
 
 def update_validator(stores: Stores, dataset: Dataset, *, keeps_ids: bool = False) -> None:
@@ -76,15 +85,15 @@ def update_validator(stores: Stores, dataset: Dataset, *, keeps_ids: bool = Fals
         records = stores.ledger.units(dataset.name, fingerprints=False)
         units = [move.unit for move in moves if move.transition is Transition.HOT_TO_WARM]
         units += [record.unit for record in records if record.tier in (Tier.WARM, Tier.COLD)]
-        # A range that a wrong clock has moved may still be receiving new documents. Conflicts then protect it.
-        units = [unit for unit in units if unit.end <= datetime.now(UTC)]
+        now = datetime.now(UTC)  # a range that a wrong clock has moved may still be receiving new documents
+        spans = merge_ranges((unit.begin, min(unit.end, now)) for unit in units if unit.begin < now)
         refused: list[Filter] = []
-        if units and dataset.late != "replace":
+        if spans and dataset.late != "replace":
             greatest_id = _ensure_greatest_id(stores, dataset)
             options = hot.documents.collection_options(hot.collection) or {}
             # Moves are then paused, and a write to a moved document becomes a conflict.
             if dataset.late == "refuse" and not would_refuse_updates(dataset, options):
-                is_moved = _time_filter(hot, merge_ranges((unit.begin, unit.end) for unit in units))
+                is_moved = _time_filter(hot, spans)
                 if keeps_ids:
                     refused = [is_moved, *list_refused(hot.documents, hot.collection)[1:]]
                 else:

@@ -29,7 +29,7 @@ from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.move_when import find_filter_obstacles
 from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.mongo.validator import is_enforced, split_validator, would_refuse_updates
-from tiering.stores.mongo.write_records import ObjectId
+from tiering.stores.mongo.write_records import ObjectId, have_other_ids_moved
 
 VALIDATED_MAX = 2000
 
@@ -182,8 +182,8 @@ def find_archive_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[
     if dataset.late == "replace" or StorageClass.DEEP_ARCHIVE not in dict(dataset.storage):
         return
     name = dataset.hot_collection
-    if dataset.late == "refuse":  # the validator refuses moved ObjectIds, and the index sorts `_id`s by their type
-        with map_errors("inspect", name):
+    if dataset.late == "refuse" and not have_other_ids_moved(server, name):  # the validator refuses moved ObjectIds
+        with map_errors("inspect", name):  # the index sorts `_id`s by their type
             ends = [server.collection(name).find_one({}, ["_id"], sort=[("_id", way)]) for way in (1, -1)]
         if all(isinstance(document["_id"], ObjectId) for document in ends if document):
             return

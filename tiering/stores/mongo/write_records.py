@@ -44,6 +44,18 @@ def raise_greatest_id(server: MongoDatabase, collection: str, value: ObjectId) -
         records.update_one(greatest_id_filter(collection), {"$max": {"value": value}}, upsert=True)
 
 
+def note_other_ids(server: MongoDatabase, collection: str) -> None:
+    """Add to the record of the greatest ObjectId that `_id`s of another type leave a collection."""
+    with map_errors("write", COLLECTION):
+        server.writable_collection(COLLECTION).update_one(greatest_id_filter(collection), {"$set": {"others": True}})
+
+
+def have_other_ids_moved(server: MongoDatabase, collection: str) -> bool:
+    """Return whether it is recorded that `_id`s other than ObjectIds have left a collection."""
+    with map_errors("read", COLLECTION):
+        return server.database[COLLECTION].find_one({**greatest_id_filter(collection), "others": True}) is not None
+
+
 def forget_greatest_id(server: MongoDatabase, collection: str) -> None:
     """Delete the record of a collection's greatest moved ObjectId, so that it is computed again."""
     with map_errors("clear", COLLECTION):
