@@ -11,6 +11,7 @@ from tests.suites.twin.tenants import YOUNG_DAY, time_of
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.shop import REPLACING
 from tiering.erasure.plan import UNTIL_QUERIED
+from tiering.sql import LEDGER_VERSION
 
 slow = pytest.mark.slow
 ANN = "7000001"
@@ -152,7 +153,7 @@ def test_another_shops_order_with_the_same_number_keeps_its_children(fresh_setti
 
 @slow
 def test_our_own_numbers_are_no_traces_of_small_ids(open_table):
-    names = ("0", "1", "2", "3", "5")
+    names = ("0", "1", "2", "3", "5", str(LEDGER_VERSION))
     site = open_table(people=(*names, "4"), subject="person")
     site.spread()
     site.sql("ANALYZE")

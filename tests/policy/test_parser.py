@@ -97,6 +97,11 @@ def test_disabled_stage_has_several_spellings(never: str) -> None:
     assert parse_policies(text, "p.yaml").classes[0].compression is None
 
 
+def test_deeply_nested_yaml_is_refused() -> None:
+    with pytest.raises(PolicyError, match="nested too deeply"):
+        parse_policies("[" * 20_000, "deep.yaml")
+
+
 def test_sweep_windows_default_to_a_day() -> None:
     assert parse_policies(ONE_CLASS, "p.yaml").undo_window == Span(days=1)
     changed = parse_policies(ONE_CLASS + "sweep: {undo_window: 3d, grace: 0h}\n", "p.yaml")

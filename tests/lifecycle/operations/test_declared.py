@@ -152,8 +152,8 @@ def test_every_operation_is_begun_somewhere_and_has_a_case():
 
 def test_every_operation_says_how_it_is_shown_when_it_stops_halfway():
     assert set(WHEN_STOPPED) == set(Operation), "test_matrix.py checks each entry"
-    # The application's delete begins a cascade.
-    assert set(WorkKind) - {WorkKind.CASCADE} <= set(WHEN_STOPPED.values())
+    # The application's delete begins a cascade, and any operation can leave keys unindexed.
+    assert set(WorkKind) - {WorkKind.CASCADE, WorkKind.KEYS} <= set(WHEN_STOPPED.values())
 
 
 def test_no_operation_assembles_its_own_checks():

@@ -36,7 +36,6 @@ def far_along(homes: Sequence[Residence]) -> dict[str, int]:
         ("2016-01-05", {"tier": Tier.WARM}, Transition.EXPIRE),
         ("2016-01-05", {"tier": Tier.COLD}, Transition.EXPIRE),
         ("2026-06-23", {"tier": Tier.WARM, "late_count": 3}, Transition.MERGE),
-        ("2026-06-30", {"tier": Tier.WARM, "late_count": 3}, Transition.MERGE),
         ("2016-01-05", {"tier": Tier.COLD, "late_count": 3}, Transition.MERGE),
     ],
 )
@@ -52,6 +51,7 @@ def test_due_transition_is_planned(day: str, home: dict[str, object], expected: 
     [
         ("2026-06-24", {"tier": Tier.HOT}, "young", datetime(2026, 7, 2, tzinfo=UTC)),
         ("2026-06-29", {"tier": Tier.WARM}, "young", datetime(2026, 7, 7, tzinfo=UTC)),
+        ("2026-06-30", {"tier": Tier.WARM, "late_count": 3}, "moved_early", None),
         ("2026-06-01", {"tier": Tier.WARM, "is_compressed": True}, "young", datetime(2028, 6, 2, tzinfo=UTC)),
         ("2024-01-05", {"tier": Tier.COLD}, "young", datetime(2034, 1, 6, tzinfo=UTC)),
         ("2027-01-05", {"tier": Tier.HOT}, "future", datetime(2027, 1, 13, tzinfo=UTC)),

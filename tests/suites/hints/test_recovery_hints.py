@@ -53,7 +53,7 @@ def test_the_rows_of_a_lake_object_without_a_backup_come_back_from_the_supersede
     site = create()
     site.ok("backup", "lake", "--no-prove")
     site.tier().destroy_object(data_key(site))
-    follow(site, refusal_of(site, *RESTORE_LAKE), "recover")
+    follow(site, refusal_of(site, *RESTORE_LAKE), "reconcile")
     site.assert_returns()
 
 

@@ -541,6 +541,9 @@ def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
     else:
         steps = [Transition.COMPRESS, Transition.WARM_TO_COLD, Transition.EXPIRE]
     stages = [(step, ages[step]) for step in steps if not (residence.hold and step is Transition.EXPIRE)]
+    is_moved = case.dataset.has_rows and residence.tier is not Tier.HOT
+    if is_moved and residence.late_count and case.has_moved_early and not _needs_restore(residence):
+        stages.append((Transition.MERGE, case.dataset.policy.hot_age))
     return [(step, span) for step, span in stages if span is not None]
 
 
