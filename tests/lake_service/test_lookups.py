@@ -10,6 +10,7 @@ import pytest
 from tests.lake_service.slices import BEGIN, POLICY, SlicedTable
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.setups.installation import NOW
+from tests.support.setups.shop import REPLACING
 from tests.support.wait import wait_until
 from tiering.context import open_current_stores
 from tiering.query.api import query
@@ -183,7 +184,7 @@ def test_ranges_follow_the_files_and_forget_an_erased_key(fresh_settings, tmp_pa
     with site.served() as service:
         for table in ("t", "twin"):
             site.sql(f"INSERT INTO {table} VALUES (-987654321, '{BEGIN}', 'alice', md5('a')::uuid, 'a')")
-        site.sql(f"INSERT INTO t SELECT * FROM twin WHERE id = {FIRST_ID}")
+        site.sql(f"{REPLACING} INSERT INTO t SELECT * FROM twin WHERE id = {FIRST_ID}")
         site.measure(service, "SELECT count(*) FROM <t>")  # needs the keys, to hide the replaced row
         site.move("t", "merge")
         assert site.measure(service, lookup(-987654321)) == (1, 1)

@@ -36,8 +36,8 @@ def env(tmp_path, monkeypatch):
 
 
 def rules_of(file):
-    """Leave out `late: accept`, which says what the collections of earlier releases did without it."""
-    return yaml.safe_load(re.sub(r"(?m)^ *late: accept.*\n", "", Path(file).read_text()))
+    """Leave out `late`, which says what the datasets of earlier releases did without it."""
+    return yaml.safe_load(re.sub(r"(?m)^ *late: (accept|replace).*\n", "", Path(file).read_text()))
 
 
 def rules_of_release(release):
@@ -64,6 +64,11 @@ def test_the_policies_that_installations_run_on_are_still_available():
     assert digest_policy(BUILT_IN_POLICIES.read_bytes()) == DIGESTS["0.10"], "see extending.md on the shipped policy"
     assert rules_of(BUILT_IN_POLICIES) == rules_of_release("e029a591b")
     assert rules_of(POLICY_OF_0_3) == rules_of_release(RELEASES[2])
+
+
+def test_the_policy_of_0_3_takes_the_same_late_writes_as_the_built_in_one():
+    current, saved = (yaml.safe_load(file.read_text())["datasets"] for file in (BUILT_IN_POLICIES, POLICY_OF_0_3))
+    assert {name: saved[name].get("late") for name in saved} == {name: current[name].get("late") for name in saved}
 
 
 @pytest.mark.parametrize("has_stray", [False, True])

@@ -163,6 +163,7 @@ datasets:
     time_column: ts
     key: [symbol, market, timeframe, ts, source]
     unit: 1d
+    late: replace
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
 
@@ -171,6 +172,7 @@ datasets:
     time_column: ts
     key: [symbol, market, timeframe, ts, source]
     unit: 1y
+    late: replace
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
     # Backtests need decades of daily bars, so the class's retention of ten years is too short.
@@ -181,6 +183,7 @@ datasets:
     time_column: ts
     key: [symbol, indicator, timeframe, ts]
     unit: 1mo
+    late: replace
     suite: technical_indicators
     sort: [symbol, ts, indicator, timeframe]
     overrides: {warm_to_cold: 1y}
@@ -190,6 +193,7 @@ datasets:
     time_column: ts
     key: [symbol, report_period, report_type, ts, source]
     unit: 1y
+    late: replace
     suite: financial_statements
     sort: [symbol, ts, report_period, report_type, source]
     # This equals the class's retention, so statements expire from the warm tier and never become cold.
@@ -201,6 +205,7 @@ datasets:
     time_column: ts
     key: [namespace, series, ts, id, version]
     unit: 1y
+    late: replace
     subject: subject
     overrides: {warm_to_cold: 1y, compression: –, retention: –}
 
@@ -305,6 +310,7 @@ datasets:
     time_column: ts
     key: [user_id, ts, activity_id]
     unit: 1d
+    late: replace
     suite: user_activity
     subject: user_id
 
@@ -314,6 +320,7 @@ datasets:
     time_column: ts
     key: [ts, event_id]
     unit: 1d
+    late: replace
     suite: audit_log
     subject: user_id
     lock: true

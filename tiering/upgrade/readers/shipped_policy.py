@@ -22,9 +22,9 @@ DIGESTS = {
     "0.3": "e257a6b9a9b2dc9f3e652d792675c3a9ef2284a01d463f79ed315f3925bfcebc",
     "0.4": "6b506aa169733a9a1347db2fec752a14566fc8e8e9261178d8ec6e51421c98ac",
     "0.8": "466d76420e3ef60dd9a988445f97743b4ffddbc301885396010d79617ae29eec",
-    "0.10": "4610cf1e2d3efce318f35aba298a9982b3e902dd97289bbf65d6d91f349fd9fe",
+    "0.10": "60e78cacaf08624321793e30fd3a845dda611eaa7fd5003b69087ef4d614b45e",
 }
-"""The built-in policies, by the first release that had each. That of 0.10 only adds `late: accept`."""
+"""The built-in policies, by the first release that had each. That of 0.10 only adds the key `late`."""
 
 _BUILT_IN = Path(PROJECT, DEPLOYED_POLICIES)
 _REPLACED_FILES = (_BUILT_IN, Path("/app", DEPLOYED_POLICIES))
