@@ -1,5 +1,7 @@
 """A real worker runs every deployment of each case, and the rows equal a plain twin after each."""
 
+from dataclasses import replace
+
 import pytest
 from pydantic import SecretStr
 
@@ -75,4 +77,23 @@ def test_deployments_move_and_expire_all_rows_of_an_idle_table_by_the_calendar(p
         assert project.datasets_in("unit", IDLE_CASE.expired_at, "tier = 'cold'") == project.row_datasets
         project.compare_with_twin()
         STEPS["expire"](project, "expire/shop")
+        project.compare_with_twin()
+
+
+@pytest.mark.slow
+def test_a_deployment_with_nothing_due_deletes_the_moved_rows_of_a_deleted_account(prefect_client, fresh_settings):
+    accounts = """CREATE TABLE customers (id bigint PRIMARY KEY); INSERT INTO customers VALUES (1), (2);
+        ALTER TABLE orders ADD customer int GENERATED ALWAYS AS (id) STORED REFERENCES customers ON DELETE CASCADE;"""
+    policy = IDLE_CASE.policy.replace("unit: 1mo", "unit: 1mo, cascade: [customer]")
+    case = replace(IDLE_CASE, policy=policy, tables=IDLE_CASE.tables + accounts)
+    with deployed(case, fresh_settings, prefect_client) as project:
+        project.write(case.expired_at)
+        project.write(case.expired_at)
+        project.run_deployment("warm-to-cold/shop")
+        project.sql("DELETE FROM public.customers WHERE id = 1; DELETE FROM twin WHERE id = 1")
+        project.compare_with_twin()
+        stored_rows = "SELECT dataset, row_count FROM tiering.unit ORDER BY 1"
+        assert project.ledger(stored_rows) == [("order_items", 2), ("orders", 2)]
+        project.run_deployment("warm-to-cold/shop")
+        assert project.ledger(stored_rows) == [("order_items", 1), ("orders", 1)]
         project.compare_with_twin()
