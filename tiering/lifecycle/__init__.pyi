@@ -93,7 +93,6 @@ from .undo.undo_requests import nothing_to_undo_error as nothing_to_undo_error
 from .undo.undo_requests import undo_moves as undo_moves
 from .undo.undo_unit import preview_rescue as preview_rescue
 from .undo.undo_unit import return_to_superseded as return_to_superseded
-from .unfinished import has_cascades as has_cascades
 from .unfinished import list_stopped_work as list_stopped_work
 from .unfinished import select_cascading as select_cascading
 from .unfinished import warn_of_stopped_work as warn_of_stopped_work

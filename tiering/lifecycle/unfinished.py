@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from psycopg2.extensions import connection as Connection
-
 from tiering.model import Dataset
 from tiering.model.unfinished import UNDO_KINDS, UnfinishedWork, WorkKind
 from tiering.stores.ledger.unfinished import read_open_work
@@ -44,11 +42,6 @@ def warn_of_stopped_work(stores: Stores, datasets: Iterable[Dataset], warn: Call
     for work in list_stopped_work(stores, datasets):
         if work.kind is WorkKind.UNTIER or (work.span is None and work.kind not in _UNSEEN_KINDS):
             warn(f"{work.cause}. {work.remedy}")
-
-
-def has_cascades(ledger: Connection, dataset: Dataset) -> bool:
-    """Return whether moved rows of a dataset wait to be deleted, because they refer to a deleted row."""
-    return any(work.kind is WorkKind.CASCADE for work in read_open_work(ledger, [dataset.name]))
 
 
 def select_cascading(stores: Stores, names: Collection[str]) -> list[Dataset]:

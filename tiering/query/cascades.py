@@ -10,8 +10,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle import has_cascades
-from tiering.lifecycle.schema import read_layout
+from tiering.lifecycle.schema import read_layout, require_in_step
 from tiering.model import Column, Dataset
 from tiering.model.table_time import time_axis
 from tiering.model.unfinished import Staleness, UnfinishedWork, WorkKind
@@ -45,8 +44,9 @@ def load_remaining_rows(
     """
     root = scan.dataset.root
     needs_all_rows = scan.is_piecewise or stores.is_reconciling or stores.tolerates(root, Staleness.CASCADE)
+    open_work = require_in_step(stores, snapshot.warm, scan.planned_read)
     cascades = []
-    if not needs_all_rows and has_cascades(snapshot.warm, root):
+    if not needs_all_rows and any(work.kind is WorkKind.CASCADE for work in open_work):
         cascades = [c for c in list_cascades(snapshot.hot, root) if scan.overlaps(c.begin, c.end)]
     if not cascades:
         return tables.load_rows(engine, stores, snapshot, scan, progress)
@@ -73,7 +73,9 @@ def _add_test(
         test = _match_values(dataset, by_id, cascades)
     names = {dataset.time_column, *(column.name for column in columns)}
     added = [c for c in live_columns if c.name in names - {c.name for c in scan.columns}]
-    return replace(scan, columns=(*scan.columns, *added), only_for_identity=scan.only_for_identity - names), test
+    scan = replace(scan, columns=(*scan.columns, *added), only_for_identity=scan.only_for_identity - names)
+    require_in_step(stores, snapshot.warm, scan.planned_read)
+    return scan, test
 
 
 def _require_comparable[Key](dataset: Dataset, columns: Mapping[Key, Column], keys: Collection[Key]) -> list[Column]:

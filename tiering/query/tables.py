@@ -17,7 +17,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.lake import require_all_readable
-from tiering.lifecycle.schema import column_aligner, require_in_step, warm_columns
+from tiering.lifecycle.schema import column_aligner, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import require_known_values
@@ -122,7 +122,6 @@ def load_rows(
     warm = snapshot.warm
     summaries.reset_table(engine, scan)
     require_every_row(hot, scan.dataset)
-    require_in_step(stores, warm, scan.planned_read)
     late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.relation_exists(hot, p)]
     attached = _bounded_partitions(hot, scan, partitions.hot_parent(scan.dataset))
     sealed = _bounded_partitions(hot, scan, partitions.sealed_parent(name))

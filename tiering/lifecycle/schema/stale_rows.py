@@ -90,8 +90,10 @@ def list_stale_values(dataset: Dataset, layout: ColumnLayout, state: MigrationSt
         yield StaleRows(None, span, lost_ids, cause, remedy)
 
 
-def require_in_step(stores: Stores, ledger: Connection, read: PlannedRead) -> None:
+def require_in_step(stores: Stores, ledger: Connection, read: PlannedRead) -> list[UnfinishedWork]:
     """Fail if the records in the snapshot `ledger` say that a read needs rows which are out of step.
+
+    Otherwise return the unfinished work on the dataset and its topmost parent.
 
     Raises:
         IncompatibleColumns: The rows need `tiering convert`.
@@ -100,7 +102,8 @@ def require_in_step(stores: Stores, ledger: Connection, read: PlannedRead) -> No
     """
     dataset = read.dataset
     stale_rows = []
-    for work in read_open_work(ledger, {dataset.name, dataset.root.name}):
+    open_work = read_open_work(ledger, {dataset.name, dataset.root.name})
+    for work in open_work:
         if work.kind in (WorkKind.UNTIER, WorkKind.CONVERSION) or work.is_open_update or work.span is None:
             continue
         kind = Staleness.UPDATE if work.kind in _UPDATE_KINDS else Staleness.DELETE
@@ -108,6 +111,7 @@ def require_in_step(stores: Stores, ledger: Connection, read: PlannedRead) -> No
     if dataset.is_tiered_table and not (state := read_state(ledger, dataset.name)[1]).is_in_step:
         stale_rows += list_stale_values(dataset, read_layout(stores, dataset), state)
     refuse_stale_rows(stores, read, stale_rows)
+    return open_work
 
 
 def require_no_new_migration(stores: Stores, read: PlannedRead) -> None:
